@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use distribkv::client::{Clerk, Error, Lock, LockError};
-use distribkv::wire::v1::{Condition, Operation, TxnRequest};
+use distribkv::client::{Clerk, Credentials, Error, Lock, LockError, range_of_prefix};
+use distribkv::wire::v1::{Condition, Operation, ScanRequest, TxnRequest};
 use futures_lite::future::poll_once;
 use tokio::time::sleep;
 
+use crate::access::support::{add_users, as_root};
 use crate::clerk_calls::connect;
 use crate::long_calls::in_time;
 use crate::processes::Cluster;
-use crate::processes::wait::wait_until;
+use crate::processes::wait::{observe, wait_until};
 
 const KEY: &str = "jobs/{7}/lock";
 const STATE: &str = "jobs/{7}/state";
@@ -64,6 +65,55 @@ async fn holders_exclude_each_other_and_their_tokens_rise() {
     assert_eq!([value(&clerk, STATE).await, value(&clerk, KEY).await], ["done", ""]);
 }
 
+async fn queue(clerk: &Clerk) -> usize {
+    let (start, end) = range_of_prefix(format!("{KEY}/token/queue/").as_bytes());
+    let keys = clerk.scan(ScanRequest { start, end, ..Default::default() }).next().await.expect("a scan");
+    keys.map_or(0, |keys| keys.len())
+}
+
+async fn wait_for_queue(clerk: &Clerk, length: usize) {
+    wait_until("the queue has its length", async || observe(queue(clerk).await, |it| *it == length)).await;
+}
+
+#[tokio::test]
+async fn waiters_get_the_lock_in_their_order_and_before_its_last_holder() {
+    let (cluster, clerk) = start().await;
+    let held = acquire(&clerk, KEY, HOUR).await;
+    let mut waiters = Vec::new();
+    for length in 1..=5 {
+        let own = connect(&cluster, None);
+        waiters.push(tokio::spawn(async move { acquire(&own, KEY, HOUR).await.token() }));
+        wait_for_queue(&clerk, length).await;
+    }
+    waiters.remove(1).abort();
+    held.release().await.expect("a release");
+    let again = acquire(&clerk, KEY, HOUR).await;
+    let mut tokens = Vec::new();
+    for waiter in waiters {
+        tokens.push(in_time("a waiter", waiter).await.expect("no panic"));
+    }
+    tokens.push(again.token());
+    assert!(tokens.is_sorted(), "{tokens:?}");
+    assert_eq!(queue(&clerk).await, 0);
+}
+
+#[tokio::test]
+async fn no_key_in_the_queue_and_no_lack_of_its_permission_blocks_the_lock() {
+    let (cluster, clerk) = start().await;
+    for name in ["ffffffffffffffff-0000000000000000", "0000000000000000-0000000000000000", "-"] {
+        clerk.put(format!("{KEY}/token/queue/{name}"), "").await.expect("it never expires");
+        acquire(&clerk, KEY, HOUR).await.release().await.expect("a release");
+    }
+    add_users(&cluster).await;
+    let grants = [KEY.to_owned(), format!("{KEY}/token")]
+        .map(|it| format!("role grant-permission app readwrite {it}"));
+    as_root(&cluster, &[&grants[0], &grants[1], "auth enable"]).await;
+    let user = connect(&cluster, Some(Credentials::new("app", "app-secret")));
+    let held = acquire(&user, KEY, HOUR).await;
+    let (next, released) = futures_lite::future::zip(acquire(&user, KEY, HOUR), held.release()).await;
+    assert!(released.is_ok() && next.is_held());
+}
+
 #[tokio::test]
 async fn keys_and_tokens_follow_the_protocol() {
     let (_cluster, clerk) = start().await;
@@ -72,7 +122,8 @@ async fn keys_and_tokens_follow_the_protocol() {
     }
     for stored in ["", "+1", "9999999999999999999"] {
         clerk.put(format!("{KEY}/token"), stored).await.expect("a put");
-        assert!(matches!(clerk.try_lock(KEY, HOUR).await, Err(LockError::Invalid(_))), "{stored}");
+        let refused = clerk.lock(KEY, HOUR).await;
+        assert!(matches!(refused, Err(LockError::Invalid(text)) if text.contains("reserves")), "{stored}");
     }
     for last in [0, 1_u64 << 50] {
         let put = clerk.put("plain/token{plain}", last.to_string()).await.expect("a put");

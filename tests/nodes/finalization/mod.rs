@@ -7,14 +7,16 @@ mod versions;
 
 use distribkv::wire::v1;
 use distribkv_base::level::Level;
+use futures_lite::future::zip;
 use tonic::Code;
 
 use crate::access::support::code_of;
 use crate::clerk_calls::{connect, write_and_read};
 use crate::expiry::upgrade::{assert_expiry_is_refused, assert_expiry_is_served};
+use crate::long_calls::in_time;
 use crate::processes::tools::fixture;
 use crate::processes::wait::{observe, wait_until};
-use crate::processes::{Cluster, Node, QUICK_FLAGS, sample};
+use crate::processes::{Cluster, Node, QUICK_FLAGS, sample, web};
 use crate::shard_batch::SHARD_BATCH;
 
 const REMINDER: &str = "the upgrade is not finalized";
@@ -132,6 +134,16 @@ async fn a_backup_of_level_2_restores_its_keys_and_features() {
     assert_level(&cluster, Level::PLACEMENT).await;
     cluster.kvctl("get log").await.assert_prints(&["appended"]);
     cluster.kvctl("--keyspace etcd get shared").await.assert_prints(&["kept"]);
+
+    // A Clerk polls until the finalization.
+    let clerk = connect(&cluster, None);
+    let change = async {
+        let is_refused = |line: &str| line.contains(r#""Wait""#) && line.contains("Unimplemented");
+        web::wait_for(cluster.node(1), "/metrics", 200, |scrape| scrape.lines().any(is_refused)).await;
+        clerk.put("awaited", "v").await.expect("a put");
+    };
+    let (read, ()) = in_time("the wait", zip(clerk.wait_for_change("awaited", None), change)).await;
+    assert!(read.expect("it has an answer").kv.is_some());
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
 //! One gRPC channel for each address, created on first use. A busy shard gets another one, because a node
-//! serves each connection on one core.
+//! serves each connection on one core. So do the waits for keys, because a proxy limits the concurrent calls.
 //!
 //! A channel connects when the first request is sent, and reconnects by itself, so it is kept until the
 //! client is dropped, or has more channels than addresses in use. Its requests pass the client's [`Gate`].
@@ -32,6 +32,11 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The most connections for shards to one address. Further shards share them.
 const SHARD_LINKS_MAX: usize = 32;
+
+/// The most waits for keys on one connection. nginx allows 128 concurrent calls, and HAProxy 100.
+const LINK_WAITS_MAX: usize = 100;
+/// The most connections for waits to one address. Further waits poll.
+const WAIT_LINKS_MAX: usize = 1000;
 
 /// Why endpoints cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,6 +77,8 @@ struct Common {
 struct Entry {
     link: Arc<Link>,
     shard_links: Vec<(ShardId, Arc<Link>)>,
+    /// Each wait holds a clone of its link's counter.
+    wait_links: Vec<(Arc<Link>, Arc<()>)>,
     login: Option<Arc<Login>>,
     /// Whether it is no endpoint, and the client has used it as the address of a member.
     is_advertised: bool,
@@ -104,6 +111,7 @@ impl Entry {
         Ok(Self {
             link: Link::new(origin, Reachability::new(address), dialer, Arc::clone(&common.silent_at)),
             shard_links: Vec::new(),
+            wait_links: Vec::new(),
             login: security.credentials.clone().map(Login::new),
             is_advertised: false,
         })
@@ -162,14 +170,32 @@ impl Channels {
             _ => None,
         };
         let link = Arc::clone(if let Some(shard) = shard { entry.link_of(shard) } else { &entry.link });
-        let (gate, used) = (Arc::clone(&self.gate), Arc::clone(&link));
+        Ok((self.channel(entry, &link, scope, shard), link))
+    }
+
+    /// A channel for one wait, its link, and its place on that. `None`: there is no room.
+    pub(super) fn for_wait(&self, address: &str) -> Option<(UserChannel, Arc<Link>, Arc<()>)> {
+        self.to(address).ok()?;
+        let mut entries = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = entries.get_mut(address)?;
+        let has_room = |(_, places): &(_, Arc<()>)| Arc::strong_count(places) <= LINK_WAITS_MAX;
+        let at = entry.wait_links.iter().position(has_room).unwrap_or(entry.wait_links.len());
+        if at == entry.wait_links.len() && at < WAIT_LINKS_MAX {
+            entry.wait_links.push((entry.link.sibling(), Arc::default()));
+        }
+        let (link, place) = entry.wait_links.get(at)?.clone();
+        Some((self.channel(entry, &link, Scope::Cluster, None), link, place))
+    }
+
+    fn channel(&self, entry: &Entry, link: &Arc<Link>, scope: Scope, shard: Option<ShardId>) -> UserChannel {
+        let (gate, link) = (Arc::clone(&self.gate), Arc::clone(link));
         let send = move |mut request: Request<Body>| {
             if let Some(shard) = shard {
                 request.headers_mut().insert("distribkv-shard", shard.0.into());
             }
-            Arc::clone(&gate).send(Arc::clone(&used), scope, request)
+            Arc::clone(&gate).send(Arc::clone(&link), scope, request)
         };
-        Ok((UserChannel::over(send, entry.login.clone()), link))
+        UserChannel::over(send, entry.login.clone())
     }
 
     /// How often the client has moved to another cluster.

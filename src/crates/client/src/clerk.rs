@@ -389,6 +389,15 @@ impl Clerk {
         }
     }
 
+    pub(super) fn shared(&self) -> &Shared {
+        &self.handle.shared
+    }
+
+    /// Waits until the Clerk is closed.
+    pub(super) async fn closed(&self) {
+        self.handle.driver.closed().await;
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.handle.driver.is_closed()
     }
@@ -397,7 +406,7 @@ impl Clerk {
     /// expire. Later calls of this client and its clones return [`Error::Reconnect`].
     pub async fn close(self) {
         self.handle.shared.close();
-        self.handle.driver.closed().await;
+        self.closed().await;
     }
 }
 

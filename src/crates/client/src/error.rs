@@ -143,6 +143,11 @@ impl Error {
         }
     }
 
+    /// Whether an outage or an overload is its cause.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::OutcomeUnknown)
+    }
+
     /// Whether it is certain that the write was not and will not be executed.
     #[must_use]
     pub fn is_not_executed(&self) -> bool {

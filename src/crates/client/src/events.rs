@@ -1,4 +1,4 @@
-//! The log of a Clerk. Its levels are below `info`, so a program sees it only on request.
+//! The log of a Clerk. Except for one warning, its levels are below `info`, so a program sees it on request.
 //!
 //! Invariant: no event has a key, a value, a secret, or the text of a server, which may quote a key.
 
@@ -49,6 +49,10 @@ impl Reachability {
             tracing::debug!(target: LOG_TARGET, endpoint = self.endpoint, reason, "node lost");
         }
     }
+}
+
+pub(crate) fn wrong_tag() {
+    tracing::warn!(target: LOG_TARGET, "a guarded key lacks the tag of its lock");
 }
 
 pub(crate) fn adopted() {

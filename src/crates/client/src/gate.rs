@@ -121,7 +121,9 @@ impl Gate {
     ) -> Result<Response<Body>, StdError> {
         // A proxy may hold a stream back, although its connection works.
         let is_stream = request.uri().path() == exchange::PATH;
-        let wait = (!is_stream).then(|| link.begin_wait(connection));
+        // A wait for a key is silent by design. Pings watch over its connection.
+        let is_silent = is_stream || request.uri().path() == crate::wait::PATH;
+        let wait = (!is_silent).then(|| link.begin_wait(connection));
         let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
         if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
             return Err(session_expired().into());

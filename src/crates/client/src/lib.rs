@@ -70,6 +70,8 @@
 //! # }
 //! ```
 //!
+//! [`Clerk::wait_for_change`] and [`Clerk::states`] follow a key without polling.
+//!
 //! [`Clerk::keyspace`] leads to the etcd [`keyspace`], which has history, watches and leases.
 //! [`Security::with_keyspace`] selects a created one.
 //!
@@ -139,6 +141,7 @@ mod shared;
 mod streams;
 mod tls_connector;
 mod unprocessed;
+mod wait;
 
 pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
@@ -155,6 +158,7 @@ pub use policy::PlantedBug;
 pub use policy::{Config, Policy};
 pub use routing::{ShardPlace, Table, TableFault, slot_of};
 pub use security::Security;
+pub use wait::States;
 
 #[cfg(test)]
 mod clerk_tests;

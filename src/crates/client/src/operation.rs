@@ -249,7 +249,7 @@ fn only_reads(request: &v1::TxnRequest) -> bool {
     request.then.iter().chain(&request.otherwise).all(is_get)
 }
 
-fn keys_of_txn(request: &v1::TxnRequest) -> impl Iterator<Item = &Bytes> {
+pub(super) fn keys_of_txn(request: &v1::TxnRequest) -> impl Iterator<Item = &Bytes> {
     let branches = request.then.iter().chain(&request.otherwise);
     let of_branches = branches.filter_map(|operation| match operation.operation.as_ref()? {
         v1::operation::Operation::Get(it) => Some(&it.key),

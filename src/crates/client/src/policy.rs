@@ -405,6 +405,12 @@ impl<P: Clone, A> Policy<P, A> {
         self.call_of(attempt).is_some_and(|call| call.stamp.is_some() && call.retry.lost > 0)
     }
 
+    /// The address that a read of this key would try first.
+    pub(crate) fn address_for(&mut self, key: &[u8], now: Duration, random: u64) -> Arc<str> {
+        let target = self.routing.pick(self.routing.shard_of(key), None, now, random);
+        self.address(target)
+    }
+
     pub(crate) fn routing(&self) -> &Routing {
         &self.routing
     }

@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use distribkv_base::slot::tag_of;
 
+use super::LockError;
 use super::lease::Stopwatch;
-use super::{LockError, PAUSE_MAX, is_transient, random};
+use crate::operation::keys_of_txn;
+use crate::wait::{PAUSE_MAX, random};
 use crate::wire::ttl_ms;
 use crate::wire::v1::{self, Condition, Operation, TxnRequest};
-use crate::{Clerk, Error, Writes};
+use crate::{Clerk, Error, Writes, events};
 
 const FREE_ATTEMPTS_MAX: u32 = 3;
 const TOKEN_DIGITS_MAX: usize = 18;
@@ -28,19 +31,19 @@ pub(super) struct Claim {
     ttl: Duration,
     /// Whether the value may be stored, now or later.
     needs_freeing: AtomicBool,
+    has_warned: AtomicBool,
     process: u32,
 }
 
 impl Claim {
     /// Returns a claim with the next token and the request for [`Claim::store`], if the lock is free.
+    /// That also deletes the waiter's `entry`.
     pub(super) async fn prepare(
         clerk: &Clerk,
         key: &[u8],
         ttl: Duration,
+        entry: Option<Bytes>,
     ) -> Result<(Self, v1::ExpiringTxnRequest), LockError> {
-        if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&ttl) {
-            return Err(LockError::Invalid("its time to live must be 1 s to 24 h"));
-        }
         let counter = &counter_of(key)?[..];
         let read = TxnRequest::when([Condition::absent(key)]).then([Operation::get(counter)]);
         let read = clerk.txn(read).await?;
@@ -57,7 +60,8 @@ impl Claim {
         };
         let request = TxnRequest::when([Condition::absent(key), is_unchanged])
             .then_put_with_ttl(key, value.as_str(), ttl)
-            .then([Operation::put(counter, token.to_string())]);
+            .then([Operation::put(counter, token.to_string())])
+            .then(entry.map(Operation::delete));
         let claim = Self {
             // Only a session orders a later write after one with an unknown outcome.
             clerk: clerk.with_writes(Writes::ExactlyOnce),
@@ -67,6 +71,7 @@ impl Claim {
             read_at,
             ttl,
             needs_freeing: AtomicBool::new(true),
+            has_warned: AtomicBool::new(false),
             process: std::process::id(),
         };
         Ok((claim, request))
@@ -118,6 +123,11 @@ impl Claim {
 
     /// Returns `None` if the key no longer has this claim.
     pub(super) async fn txn(&self, mut request: TxnRequest) -> Result<Option<v1::TxnResponse>, Error> {
+        if keys_of_txn(&request).any(|key| tag_of(key) != tag_of(&self.key))
+            && !self.has_warned.swap(true, Ordering::Relaxed)
+        {
+            events::wrong_tag();
+        }
         request.conditions.push(self.guard());
         let mut response = self.clerk.txn(request.otherwise([Operation::get(self.key.clone())])).await?;
         if !response.succeeded {
@@ -129,7 +139,7 @@ impl Claim {
         Ok(Some(response))
     }
 
-    fn needs_freeing(&self) -> bool {
+    pub(super) fn needs_freeing(&self) -> bool {
         self.needs_freeing.load(Ordering::Relaxed) && self.process == std::process::id()
     }
 
@@ -147,7 +157,7 @@ impl Claim {
     /// If this fails, the key expires.
     pub(super) async fn free_with_retries(self: Arc<Self>) {
         for _ in 0..FREE_ATTEMPTS_MAX {
-            if !self.free().await.is_err_and(|error| is_transient(&error)) {
+            if !self.free().await.is_err_and(|error| error.is_transient()) {
                 return;
             }
             tokio::time::sleep(PAUSE_MAX).await;
@@ -188,7 +198,7 @@ fn found(response: &v1::TxnResponse) -> Option<&v1::KeyValue> {
 }
 
 /// The key of the last token. It has the shard of the lock, and begins with the lock's key.
-fn counter_of(key: &[u8]) -> Result<Vec<u8>, LockError> {
+pub(super) fn counter_of(key: &[u8]) -> Result<Vec<u8>, LockError> {
     if tag_of(key) != key {
         return Ok([key, b"/token"].concat());
     }
@@ -203,6 +213,8 @@ fn next_token(last: Option<&v1::KeyValue>, revision: u64) -> Result<u64, LockErr
     let is_plain = last.value.len() <= TOKEN_DIGITS_MAX && last.value.iter().all(u8::is_ascii_digit);
     match String::from_utf8_lossy(&last.value).parse::<u64>() {
         Ok(token) if is_plain => Ok(token.saturating_sub(last.mod_revision) + revision + 1),
-        _ => Err(LockError::Invalid("the key of its token contains another value")),
+        _ => {
+            Err(LockError::Invalid("it reserves the key KEY/token for its token, but that has another value"))
+        }
     }
 }

@@ -6,23 +6,21 @@
 
 mod claim;
 mod lease;
+mod queue;
 
 use std::fmt;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use self::claim::{Claim, OwnedClaim};
+use self::claim::{Claim, OwnedClaim, counter_of};
 use self::lease::{Lease, Stopwatch};
-use crate::backoff::Backoff;
+use self::queue::Queue;
+use crate::wait::{PAUSE_MAX, Pauses};
 use crate::wire::v1::{Condition, Operation, TxnRequest, TxnResponse};
-use crate::{Clerk, Error, ErrorKind};
-
-/// Also the longest wait between two clock checks: timers stop while the host is suspended.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
-const PAUSES: Backoff = Backoff { first: Duration::from_millis(10), most: PAUSE_MAX };
+use crate::{Clerk, Error};
 
 /// Why an operation of a [`Lock`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +43,11 @@ pub enum LockError {
 /// Locks. They need a finalized cluster.
 impl Clerk {
     /// Waits for a lock, also during an outage. `ttl` is how long it outlives its holder: 1 s to 24 h.
-    /// To limit the wait, drop the future, as [`tokio::time::timeout`] does.
+    /// Waiters get it in about their order. To limit the wait, drop the future, as
+    /// [`tokio::time::timeout`] does.
+    ///
+    /// **The lock reserves the key `KEY/token`,** and those below `KEY/token/queue/`. It overwrites a number
+    /// there, and fails for any other value.
     ///
     /// # Errors
     /// [`LockError::Invalid`], or an error that retries do not remove, such as a missing permission.
@@ -54,20 +56,36 @@ impl Clerk {
     /// Outside a tokio runtime.
     pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
         let key = key.into();
-        let mut unsettled = None;
-        let mut round = 0;
+        check_ttl(ttl)?;
+        let mut queue = Some(Queue::new(self, &key, &counter_of(&key)?));
+        let (mut unsettled, mut pauses) = (None, Pauses::default());
         loop {
-            match attempt(self, &key, ttl, &mut unsettled).await {
-                Err(LockError::Busy) => {}
-                Err(LockError::Call(error)) if is_transient(&error) => {}
-                result => return result,
+            // A claim with an unknown outcome may block the lock, so it is settled without a wait.
+            if let Some(usable) = &mut queue
+                && !unsettled.as_ref().is_some_and(|claim: &OwnedClaim| claim.needs_freeing())
+                && usable.wait_for_turn().await.is_err()
+            {
+                queue = None;
             }
-            tokio::time::sleep(PAUSES.delay(round, random())).await;
-            round = round.saturating_add(1);
+            let entry = queue.as_ref().and_then(Queue::entry);
+            match attempt(self, &key, ttl, entry.clone(), &mut unsettled).await {
+                Ok(lock) => {
+                    if let Some(queue) = queue {
+                        queue.finish();
+                    }
+                    return Ok(lock);
+                }
+                Err(LockError::Busy) if queue.is_some() => {}
+                Err(LockError::Busy) => pauses.next().await,
+                Err(LockError::Call(error)) if error.is_transient() => pauses.next().await,
+                // The entry may be the cause.
+                Err(LockError::Call(_)) if entry.is_some() => queue = None,
+                Err(error) => return Err(error),
+            }
         }
     }
 
-    /// Like [`Clerk::lock`], but makes only one attempt.
+    /// Like [`Clerk::lock`], but makes only one attempt, which ignores the queue of the waiters.
     ///
     /// # Errors
     /// See [`LockError`].
@@ -75,8 +93,14 @@ impl Clerk {
     /// # Panics
     /// As [`Clerk::lock`].
     pub async fn try_lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
-        attempt(self, &key.into(), ttl, &mut None).await
+        check_ttl(ttl)?;
+        attempt(self, &key.into(), ttl, None, &mut None).await
     }
+}
+
+fn check_ttl(ttl: Duration) -> Result<(), LockError> {
+    let is_valid = (Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&ttl);
+    if is_valid { Ok(()) } else { Err(LockError::Invalid("its time to live must be 1 s to 24 h")) }
 }
 
 /// `unsettled` passes the claim of a failed attempt to the next one.
@@ -84,14 +108,15 @@ async fn attempt(
     clerk: &Clerk,
     key: &[u8],
     ttl: Duration,
+    entry: Option<Bytes>,
     unsettled: &mut Option<OwnedClaim>,
 ) -> Result<Lock, LockError> {
     if let Some(earlier) = unsettled {
         earlier.free().await?;
     }
-    let (claim, request) = Claim::prepare(clerk, key, ttl).await?;
+    let (claim, request) = Claim::prepare(clerk, key, ttl, entry).await?;
     let claim = OwnedClaim::new(claim);
-    let lease = Arc::new(Lease::new(ttl, Stopwatch::start()));
+    let lease = Arc::new(Lease::new(ttl, Stopwatch::start(), clerk.shared().clock_steps.clone()));
     let stored = claim.store(request).await;
     if stored.is_err() || lease.remaining().is_none() {
         *unsettled = Some(claim);
@@ -201,13 +226,4 @@ async fn keep(claim: Arc<Claim>, lease: Arc<Lease>) {
     };
     futures_lite::future::or(lease.ended(), renewals).await;
     claim.free_with_retries().await;
-}
-
-fn is_transient(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::OutcomeUnknown)
-}
-
-/// Forked children inherit the seed of `RandomState`, so this also hashes the process and the time.
-fn random() -> u64 {
-    RandomState::new().hash_one((std::process::id(), SystemTime::now()))
 }

@@ -1,0 +1,163 @@
+//! Waits for a change of a key, by the rules in `proto/clerk-contract.md`.
+//!
+//! A call of `KV.Wait` is a single attempt beside the policy. After its failure, an ordinary read finds a
+//! node that works.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_lite::future::or;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use crate::backoff::Backoff;
+use crate::rpc::{MESSAGE_BYTES_MAX, with_deadline};
+use crate::tracker::lock;
+use crate::transfer::idle_timeout;
+use crate::wire::v1::kv_client::KvClient;
+use crate::wire::v1::{self, KeyValue};
+use crate::{Clerk, Error};
+
+pub(crate) const PATH: &str = "/distribkv.v1.KV/Wait";
+pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSES: Backoff = Backoff { first: Duration::from_millis(10), most: PAUSE_MAX };
+/// The time of one call. nginx ends a silent one after 60 s.
+const PERIOD: Duration = Duration::from_secs(50);
+/// Nodes shorten longer deadlines.
+const DEADLINE_MAX: Duration = Duration::from_secs(3600);
+/// A call that fails after this time has worked, so the pauses start again.
+const WORKING_TIME: Duration = Duration::from_secs(1);
+/// The time without calls of `KV.Wait` after a node has lacked it.
+const POLLING_TIME: Duration = Duration::from_secs(10);
+
+/// Waits for changes of keys. Until an upgrade to 0.7.0 is finalized, they poll four times a second.
+impl Clerk {
+    /// Returns a key as soon as its mod revision or its value differs from `known`, where `None` is an absent
+    /// key. The answer is linearizable, but states in between may be skipped.
+    ///
+    /// The wait continues during an outage. To limit it, drop the future, as [`tokio::time::timeout`] does.
+    ///
+    /// # Errors
+    /// One that retries do not remove, such as a missing permission, or a closed Clerk.
+    pub async fn wait_for_change(
+        &self,
+        key: impl Into<Vec<u8>>,
+        known: Option<&KeyValue>,
+    ) -> Result<v1::GetResponse, Error> {
+        let (key, mut pauses) = (Bytes::from(key.into()), Pauses::default());
+        let differs = |read: &v1::GetResponse| state_of(read.kv.as_ref()) != state_of(known);
+        loop {
+            match self.get(key.clone()).await {
+                Ok(read) if differs(&read) => return Ok(read),
+                Ok(_) => {
+                    let began = Instant::now();
+                    while let Some(read) = self.wait_once(key.clone(), known, PERIOD).await {
+                        if differs(&read) {
+                            return Ok(read);
+                        }
+                    }
+                    if began.elapsed() >= WORKING_TIME {
+                        pauses = Pauses::default();
+                    }
+                }
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(error),
+            }
+            pauses.next().await;
+        }
+    }
+
+    /// Follows a key: see [`States::next`].
+    #[must_use]
+    pub fn states(&self, key: impl Into<Vec<u8>>) -> States {
+        States { clerk: self.clone(), key: key.into(), last: None }
+    }
+
+    /// Whether the cluster has lacked `KV.Wait` a short time ago.
+    pub(crate) fn polls(&self) -> bool {
+        lock(&self.shared().polls_until).is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Makes one call of `KV.Wait`. `None`: it has failed, or was not possible.
+    pub(crate) async fn wait_once(
+        &self,
+        key: Bytes,
+        known: Option<&KeyValue>,
+        time: Duration,
+    ) -> Option<v1::GetResponse> {
+        if self.polls() {
+            return None;
+        }
+        let shared = self.shared();
+        let address = lock(&shared.tracker).policy.address_for(&key, shared.now(), random());
+        let (channel, link, _place) = self.channels.for_wait(&address)?;
+        let request = v1::WaitRequest {
+            key,
+            mod_revision: known.map_or(0, |known| known.mod_revision),
+            timeout_ms: time.as_millis() as u64 + 1,
+        };
+        let limit = time + self.options.timeout.clamp(WORKING_TIME, DEADLINE_MAX);
+        let mut kv = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let call = pin!(kv.wait(with_deadline(request, limit)));
+        let closed = async {
+            self.closed().await;
+            None
+        };
+        let began = Instant::now();
+        match or(idle_timeout(limit, call), closed).await {
+            Some(Ok(read)) => return Some(read.into_inner()),
+            Some(Err(status)) if status.code() == Code::Unimplemented => {
+                *lock(&shared.polls_until) = Some(Instant::now() + POLLING_TIME);
+            }
+            _ if began.elapsed() >= limit => link.discard_current(),
+            _ => {}
+        }
+        None
+    }
+}
+
+/// The successive states of a key.
+pub struct States {
+    clerk: Clerk,
+    key: Vec<u8>,
+    /// `None` before the first state.
+    last: Option<Option<KeyValue>>,
+}
+
+impl States {
+    /// Returns the current state at first, and then [waits](Clerk::wait_for_change) for another one. `None`
+    /// means that the key is absent: the states have no end. It is safe to cancel, as in `select!`.
+    ///
+    /// # Errors
+    /// As [`Clerk::wait_for_change`]. The call can be repeated.
+    pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
+        // No key has this state.
+        let unknown = KeyValue { mod_revision: u64::MAX, ..KeyValue::default() };
+        let known = self.last.as_ref().map_or(Some(&unknown), Option::as_ref);
+        let read = self.clerk.wait_for_change(self.key.clone(), known).await?;
+        Ok(self.last.insert(read.kv).clone())
+    }
+}
+
+/// A wiped cluster repeats its revisions, so the value counts too.
+fn state_of(kv: Option<&KeyValue>) -> Option<(u64, &Bytes)> {
+    kv.map(|kv| (kv.mod_revision, &kv.value))
+}
+
+/// Forked children inherit the seed of `RandomState`, so this also hashes the process and the time.
+pub(crate) fn random() -> u64 {
+    RandomState::new().hash_one((std::process::id(), SystemTime::now()))
+}
+
+/// The growing pauses between two polls.
+#[derive(Default)]
+pub(crate) struct Pauses(u32);
+
+impl Pauses {
+    pub(crate) async fn next(&mut self) {
+        sleep(PAUSES.delay(self.0, random())).await;
+        self.0 = self.0.saturating_add(1);
+    }
+}
