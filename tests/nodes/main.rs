@@ -46,6 +46,7 @@ mod instances;
 mod journal;
 mod json_lines;
 mod keyspace_storage;
+mod key_waits;
 mod keyspace_clerk;
 mod kvctl_bulk;
 mod kvctl_cli;

@@ -31,6 +31,12 @@ pub struct Args {
     /// With --prefix: prints only the keys
     #[arg(long, requires = "prefix")]
     pub keys_only: bool,
+    /// Waits until the native key changes, and prints its next state; --timeout limits only the first read
+    #[arg(long, conflicts_with_all = ["prefix", "stale", "revision"])]
+    pub wait: bool,
+    /// With --wait: waits until the mod revision differs from this one; 0: until the key exists
+    #[arg(long, value_name = "REVISION", requires = "wait")]
+    pub mod_revision: Option<u64>,
     #[command(flatten)]
     pub read: ReadArgs,
     /// KEY is escaped as in the output of `kvctl scan`
@@ -43,13 +49,21 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let ReadArgs { revision, stale } = args.read;
     let is_json = context.format == Format::Json;
     let found = if let Some(etcd) = &context.etcd {
+        if args.wait {
+            return Err(Failure::usage("--wait needs a native key; in an etcd keyspace, use `kvctl watch`"));
+        }
         let request =
             pb::RangeRequest { key: key.clone(), revision, serializable: stale, ..Default::default() };
         let kv = etcd.range(request).await?.kvs.pop();
         kv.map(|kv| (is_json.then(|| json_of_etcd_kv(&kv, json_of_kv)), kv.value))
     } else {
         let request = v1::GetRequest { key: key.clone(), consistency: consistency_of(stale).into() };
-        context.clerk.get_with(request).await?.kv.map(|kv| (is_json.then(|| json_of_kv(&kv)), kv.value))
+        let mut kv = context.clerk.get_with(request).await?.kv;
+        let mod_revision = kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        if args.wait && args.mod_revision.is_none_or(|known| known == mod_revision) {
+            kv = context.clerk.wait_for_change(key.clone(), kv.as_ref()).await?.kv;
+        }
+        kv.map(|kv| (is_json.then(|| json_of_kv(&kv)), kv.value))
     };
     let Some((object, value)) = found else { return Err(hint::missing_key(context, &key).await) };
     if let Some(object) = object {
