@@ -30,9 +30,9 @@ use crate::tenants::NAMES;
 
 /// The node id of the clients' process.
 const CLIENTS: NodeId = NodeId(3000);
-const USER: &str = "app";
+pub(crate) const USER: &str = "app";
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
-const PERMISSION_DENIED: i32 = 7;
+pub(crate) const PERMISSION_DENIED: i32 = 7;
 
 /// The part of the policy that changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +42,7 @@ struct Policy {
 }
 
 /// The running administrator and user.
+#[derive(Clone)]
 pub struct AccessWorkload(Rc<Context>);
 
 struct Context {
@@ -108,6 +109,12 @@ impl AccessWorkload {
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.0.is_done.get()
+    }
+
+    /// The number of the settled change, if its policy denies the user.
+    pub(crate) fn denial(&self) -> Option<u64> {
+        let denies = self.0.settled.get() == Some(Policy { is_enabled: true, has_role: false });
+        denies.then(|| self.0.changes.get())
     }
 
     /// The number of checked calls.

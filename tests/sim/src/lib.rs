@@ -19,6 +19,7 @@
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
 //! | [`expiry`] | clients with keys that expire and with a counter, checked against models |
+//! | [`waits`] | clients that wait for changes of keys |
 //! | [`keyspace`] | clients, watchers and checks of the etcd keyspace; its mirror, and switches to it |
 //! | [`tenants`] | creation, restore and deletion of further keyspaces, each with those clients |
 //! | [`edges`] | the product's edge on every core, and gRPC calls to it |
@@ -78,6 +79,7 @@ pub mod strays;
 mod streams;
 pub mod tenants;
 pub mod trace;
+pub mod waits;
 pub mod workload;
 
 use distribkv_base::planted::Planted;

@@ -68,6 +68,16 @@ pub enum Mark {
     ItemCut,
     /// An item times out, and nothing has arrived on its stream.
     StreamFellSilent,
+    /// A wait for a key returns its change.
+    WaiterWoken,
+    /// It returns the unchanged key at the end of its time.
+    WaitTimedOut,
+    /// It is answered after a group has changed its leader.
+    WaitOutlastedElection,
+    /// It is denied, although no settled policy denied it at its start.
+    WaitDeniedLater,
+    /// An awaited key expires by a shortened time to live.
+    AwaitedKeyExpired,
     /// A node learns from a peer that the cluster is finalized.
     FinalizedByPeer,
     /// A follower is the witness of its read of the system group.

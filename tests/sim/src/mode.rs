@@ -29,6 +29,9 @@ pub struct Mode {
     /// Run Clerks with keys that expire, and with a shared counter; with --access, check how sessions end.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "storage"])]
     expiry: bool,
+    /// Also run clients that wait for changes of keys.
+    #[arg(long, conflicts_with_all = ["storage", "lasting", "mistakes"])]
+    waits: bool,
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]
     many_shards: bool,
@@ -84,6 +87,7 @@ impl Mode {
             has_batches: self.batches,
             has_streams: self.streams,
             has_expiry: self.expiry,
+            has_waits: self.waits,
             has_many_shards: self.many_shards,
             has_heads: self.heads,
             uses_keyspace: self.keyspace,
@@ -92,7 +96,7 @@ impl Mode {
             changes_policy: self.access,
             changes_members: self.members,
             has_placement: self.placement,
-            has_mistakes: self.mistakes.unwrap_or(self.members),
+            has_mistakes: self.mistakes.unwrap_or(self.members && !self.waits),
             ..Options::default()
         };
         if let Some(name) = &self.planted_bug {
@@ -142,6 +146,7 @@ impl fmt::Display for Mode {
             (self.batches, "batches"),
             (self.streams, "streams"),
             (self.expiry, "expiry"),
+            (self.waits, "waits"),
             (self.keyspace, "keyspace"),
             (self.tenants, "tenants"),
             (self.mirrors, "mirrors"),

@@ -35,6 +35,7 @@ use crate::random::{Chance, Random};
 use crate::strays::{Past, Strays};
 use crate::tenants::TenantWorkload;
 use crate::trace::Text;
+use crate::waits::WaitWorkload;
 use crate::workload::{STREAM_BURST, Workload, WorkloadConfig, is_stream_key};
 
 /// Options of a run, besides its seed.
@@ -52,6 +53,8 @@ pub struct Options {
     pub has_streams: bool,
     /// Whether some clients use keys that expire, and a counter.
     pub has_expiry: bool,
+    /// Whether some clients wait for changes of keys.
+    pub has_waits: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
     pub has_many_shards: bool,
     /// Whether each node has another room for heads. Otherwise none has any.
@@ -107,6 +110,8 @@ pub enum Failure {
     History(String),
     /// A key with a time to live, or a counter, had a wrong answer.
     Expiry(String),
+    /// A wait for a key had a wrong answer, or none.
+    Wait(String),
     /// A node did not obey the access policy.
     Access(String),
     /// A change of members had a wrong answer.
@@ -131,6 +136,7 @@ impl fmt::Display for Failure {
             Self::Invariant(violation) => write!(f, "invariant violated: {violation}"),
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
             Self::Expiry(what) => write!(f, "an expiring key or a counter is wrong: {what}"),
+            Self::Wait(what) => write!(f, "a wait for a key is wrong: {what}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
             Self::Placement(what) => write!(f, "the placement is wrong: {what}"),
@@ -184,6 +190,9 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
     run.expiry =
         options.has_expiry.then(|| ExpiryWorkload::start(&run.world, &run.cluster, &edges, &workload_config));
+    let start_waits =
+        || WaitWorkload::start(&run.world, &run.cluster, &edges, run.access.clone(), &workload_config);
+    run.waits = options.has_waits.then(start_waits);
     run.inject_faults(&workload, options)?;
     run.nemesis.heal();
     if options.is_crowded {
@@ -225,7 +234,7 @@ fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster
     let cluster = Cluster::with_spares(world, config, spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
     cluster.set_head_room(if options.has_heads { HeadRoom::Varying } else { HeadRoom::Nothing });
-    if options.has_expiry || options.has_placement {
+    if options.has_expiry || options.has_waits || options.has_placement {
         cluster.finalize_at_founding();
     } else if options.has_batches || options.changes_policy {
         cluster.draw_finalization(world.random(0x6669_6e61_6c00));
@@ -246,6 +255,7 @@ fn count_operations(run: &Run, workload: &Workload) -> usize {
         + run.tenants.as_ref().map_or(0, TenantWorkload::operations)
         + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
         + run.expiry.as_ref().map_or(0, ExpiryWorkload::operations)
+        + run.waits.as_ref().map_or(0, WaitWorkload::operations)
         + run.access.as_ref().map_or(0, AccessWorkload::operations)
 }
 
@@ -318,7 +328,7 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         let operations = drawn.operations / if options.has_tenants { 4 } else { 2 };
         return WorkloadConfig { clients: 1, streams: 0, operations, pause_us_max: 300_000, ..drawn };
     }
-    if options.has_expiry {
+    if options.has_expiry || options.has_waits {
         // This client sets the length of the run.
         return WorkloadConfig {
             clients: 1,
@@ -351,6 +361,7 @@ struct Run {
     tenants: Option<TenantWorkload>,
     access: Option<AccessWorkload>,
     expiry: Option<ExpiryWorkload>,
+    waits: Option<WaitWorkload>,
     operator: Option<Operator>,
     placing: Option<Placing>,
     strays: Option<Strays>,
@@ -369,6 +380,7 @@ impl Run {
             tenants: None,
             access: None,
             expiry: None,
+            waits: None,
             strays: None,
             is_healed: false,
         };
@@ -442,6 +454,7 @@ impl Run {
         self.tenants.iter().for_each(TenantWorkload::stop);
         self.access.iter().for_each(AccessWorkload::stop);
         self.expiry.iter().for_each(ExpiryWorkload::stop);
+        self.waits.iter().for_each(WaitWorkload::stop);
         self.operator.iter_mut().for_each(Operator::finish);
         self.placing.iter_mut().for_each(Placing::finish);
     }
@@ -453,6 +466,7 @@ impl Run {
         while !(workload.is_done()
             && self.access.iter().all(AccessWorkload::is_done)
             && self.expiry.iter().all(|expiry| expiry.unfinished().is_none())
+            && self.waits.iter().all(WaitWorkload::is_done)
             && self.replicas_agree()
             && self.operator.iter().all(|operator| operator.unfinished().is_none())
             && self.placing.iter().all(|placing| placing.unfinished().is_none())
@@ -507,6 +521,7 @@ impl Run {
             self.keyspace.iter().try_for_each(KeyspaceWorkload::check_answers).map_err(Failure::History)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
             self.expiry.iter().try_for_each(ExpiryWorkload::check).map_err(Failure::Expiry)?;
+            self.waits.iter().try_for_each(WaitWorkload::check).map_err(Failure::Wait)?;
             self.tenants.iter().try_for_each(TenantWorkload::step).map_err(Failure::Tenants)?;
             if let Some(strays) = &mut self.strays {
                 strays.check().map_err(Failure::Strays)?;
@@ -572,6 +587,7 @@ impl Run {
         let mut text = format!("clients done: {}\n", workload.is_done());
         text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
         text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
+        text.extend(self.waits.iter().map(|waits| format!("waiters done: {}\n", waits.is_done())));
         text.extend(self.expiry.iter().filter_map(|it| Some(format!("expiry: {}\n", it.unfinished()?))));
         text.extend(self.operator.iter().filter_map(|it| Some(format!("members: {}\n", it.unfinished()?))));
         text.extend(self.placing.iter().filter_map(|it| Some(format!("placement: {}\n", it.unfinished()?))));

@@ -12,7 +12,7 @@ const TTLS_MS_MAX: [u64; 4] = [20, 400, 400, 1200];
 
 /// A `Txn` reads the key and puts it. It takes the branch `then` if the key exists.
 #[derive(Clone, Debug)]
-pub(super) enum Call {
+pub(crate) enum Call {
     Get,
     GetTtl,
     Put { value: Bytes, ttl_ms: Option<u64>, if_mod_revision: Option<u64> },
@@ -25,7 +25,7 @@ pub(super) enum Call {
 
 /// The part of a reply that follows from the call and the state of its key.
 #[derive(Debug, PartialEq)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     Get(Option<v1::KeyValue>),
     GetTtl { found: Option<v1::KeyValue>, expires: bool },
     Write { succeeded: bool, previous: Option<v1::KeyValue> },
@@ -36,16 +36,16 @@ pub(super) enum Answer {
 }
 
 #[derive(Debug)]
-pub(super) struct Answered {
-    pub(super) answer: Answer,
+pub(crate) struct Answered {
+    pub(crate) answer: Answer,
     /// That of the header, or 0.
-    pub(super) revision: u64,
-    pub(super) remaining_ms: Option<u64>,
+    pub(crate) revision: u64,
+    pub(crate) remaining_ms: Option<u64>,
 }
 
 impl Call {
     /// Draws a call for a key that was last seen with this mod revision.
-    pub(super) fn draw(random: &mut Random, mod_revision: u64) -> Self {
+    pub(crate) fn draw(random: &mut Random, mod_revision: u64) -> Self {
         let value = Bytes::from(random.below(1000).to_string());
         let ttl_ms = draw_ttl(random);
         let if_mod_revision = [None, None, Some(mod_revision), Some(0)][random.index(4)];
@@ -61,7 +61,7 @@ impl Call {
         }
     }
 
-    pub(super) fn operation(self, key: Bytes) -> Operation {
+    pub(crate) fn operation(self, key: Bytes) -> Operation {
         match self {
             Self::Get => Operation::Get(v1::GetRequest { key, ..Default::default() }),
             Self::GetTtl => {
@@ -106,7 +106,7 @@ fn draw_ttl(random: &mut Random) -> Option<u64> {
 
 impl Answered {
     /// Converts the result of a call. The refusal of an Increment is an answer: it reveals the key's state.
-    pub(super) fn of(result: Result<Reply, Error>) -> Result<Self, Error> {
+    pub(crate) fn of(result: Result<Reply, Error>) -> Result<Self, Error> {
         let remaining_ms = if let Ok(Reply::GetTtl(reply)) = &result { reply.ttl_ms } else { None };
         let (header, answer) = match result {
             Ok(Reply::Get(it)) => (it.header, Answer::Get(it.kv)),

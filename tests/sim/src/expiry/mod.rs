@@ -8,7 +8,7 @@
 //! - An answered increment counts once, one with an unknown outcome at most once, and any other never.
 //! - After healing, every replica frees all expiring keys, without a call.
 
-mod call;
+pub(crate) mod call;
 mod client;
 mod clock_step;
 mod counter;

@@ -74,6 +74,9 @@ const OF_STREAMS: [(&str, u64); 1] = [("ClerkDeniesUnansweredItem", 0)];
 /// The faults that clients with expiring keys detect.
 const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed", 1)];
 
+const OF_WAITS: [(&str, u64); PlantedBug::WAITS.len()] =
+    [("ShortenedDeadlineMissed", 0), ("LostWakeUpNotRepeated", 6)];
+
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
@@ -183,6 +186,11 @@ fn deliberate_faults_of_combined_calls_are_detected() {
 #[test]
 fn deliberate_faults_of_expiry_are_detected() {
     find_all(OF_EXPIRY.iter(), &Options { has_expiry: true, ..Options::default() });
+}
+
+#[test]
+fn lost_wake_ups_are_detected() {
+    find_all(OF_WAITS.iter(), &Options { has_waits: true, ..Options::default() });
 }
 
 #[test]

@@ -100,6 +100,12 @@ fn runs_with_combined_calls_are_correct() {
 }
 
 #[test]
+fn runs_with_waits_are_correct() {
+    run_seeds("--waits", 0..12, &[WaiterWoken, WaitTimedOut, WaitOutlastedElection, AwaitedKeyExpired]);
+    run_seeds("--waits --access --placement", 0..4, &[WaiterWoken, WaitDeniedLater]);
+}
+
+#[test]
 fn runs_with_streams_are_correct() {
     run_seeds("--batches --streams", 0..40, &[ItemAnswered, ItemCut, StreamFellSilent, ShardBatchResent]);
     run_seeds("--expiry --access --streams", 0..3, &[ItemAnswered, CounterIncremented]);
