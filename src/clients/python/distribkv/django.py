@@ -17,10 +17,12 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # type: 
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
 from . import Clerk, Error, KeyValue, LimitExceededError, NotAnIntegerError, PartialError
+from ._wire import KEY_BYTES_MAX
 
 __all__ = ["Cache"]
 
 COUNTERS = range(-(2**62), 2**62)
+VALUE_BYTES_MAX = 1 << 20
 LEFTOVER_TTL = 0.001
 TTL_MAX = 100 * 365 * 86_400
 # Every supported Python reads this one.
@@ -86,11 +88,12 @@ class Cache(BaseCache):  # type: ignore[misc]
     def set(
         self, key: object, value: object, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
+        """A value that is too large deletes the key, so that no outdated value stays."""
         ttl = self.get_backend_timeout(timeout)
-        if ttl == 0:
+        if ttl == 0 or len(data := encode(value)) > VALUE_BYTES_MAX:
             self.clerk.delete(self._key(key, version))
         else:
-            self.clerk.put(self._key(key, version), encode(value), ttl=ttl)
+            self.clerk.put(self._key(key, version), data, ttl=ttl)
 
     def add(
         self, key: object, value: object, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -100,6 +103,8 @@ class Cache(BaseCache):  # type: ignore[misc]
             return not self.has_key(key, version)
         name = self._key(key, version)
         data = encode(value)
+        if len(data) > VALUE_BYTES_MAX:
+            return False
         revision = 0
         # Only the increments that were in flight when the key ended can cause further rounds.
         while not (result := self.clerk.put(name, data, ttl=ttl, if_mod_revision=revision)):
@@ -143,13 +148,18 @@ class Cache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[Any, object], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Returns the keys that exceed a limit. Any other failure raises `PartialError`."""
+        """Deletes and returns the keys that exceed a limit. Any other failure raises."""
         ttl = self.get_backend_timeout(timeout)
         if ttl == 0:
             self.delete_many(data, version)
             return []
+        items = [(self._key(key, version), encode(data[key])) for key in data]
+        for name, value in items:
+            # A key that is too long has no old value.
+            if len(value) > VALUE_BYTES_MAX and len(name.encode()) <= KEY_BYTES_MAX:
+                self.clerk.delete(name)
         try:
-            self.clerk.put_many([(self._key(key, version), encode(data[key])) for key in data], ttl=ttl)
+            self.clerk.put_many(items, ttl=ttl)
         except PartialError as error:
             failed = {key: it for key, it in zip(data, error.results, strict=True) if isinstance(it, Error)}
             if not all(isinstance(it, LimitExceededError) for it in failed.values()):

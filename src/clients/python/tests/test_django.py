@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from django.core.cache import CacheKeyWarning
 from django.core.exceptions import ImproperlyConfigured
 
 import distribkv as kv
@@ -41,6 +42,53 @@ def test_values_keep_their_types(cache):
     assert not cache.add(0, "other") and cache.delete(0) and not cache.delete(0)
     asyncio.run(cache.adelete_many(data))
     assert cache.get_many(data) == {}
+
+
+@pytest.mark.parametrize("size", [1 << 20, 5 << 20])
+def test_a_value_that_is_too_large_leaves_no_old_one(cache, size):
+    large, long = bytes(size), "k" * 5000
+    keys = ["set", "aset", "many", "amany", "add", "small"]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    cache.set("set", large)
+    asyncio.run(cache.aset("aset", large))
+    with pytest.warns(CacheKeyWarning):
+        assert cache.set_many({"many": large, "small": "new", long: large}) == ["many", long]
+    with pytest.warns(CacheKeyWarning):
+        pytest.raises(kv.LimitExceededError, cache.set, long, 1)
+    assert asyncio.run(cache.aset_many({"amany": large})) == ["amany"]
+    assert not cache.add("add", large) and not asyncio.run(cache.aadd("missing", large))
+    assert cache.get_or_set("missing", large) == large
+    assert cache.get_many([*keys, "missing"]) == {"add": "old", "small": "new"}
+
+
+def test_the_largest_value_is_stored(cache):
+    overhead = len(backend.encode(bytes(1 << 20))) - (1 << 20)
+    largest = bytes((1 << 20) - overhead)
+    cache.set("k", largest)
+    assert cache.get("k") == largest
+    assert cache.set_many({"k": largest + b"x"}) == ["k"] and "k" not in cache
+
+
+def test_a_session_that_outgrows_the_cache_comes_from_the_database(address):
+    source = f"""
+import django, django.conf, django.core.management
+django.conf.settings.configure(
+    CACHES={{"default": {{"BACKEND": "distribkv.django.Cache", "LOCATION": "{address}"}}}},
+    DATABASES={{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}},
+    INSTALLED_APPS=["django.contrib.sessions"],
+    SECRET_KEY="test",
+)
+django.setup()
+django.core.management.call_command("migrate", verbosity=0)
+from django.contrib.sessions.backends.cached_db import SessionStore
+session = SessionStore()
+for data in [{{"role": "admin"}}, {{"role": "guest", "cart": "x" * (1 << 20)}}]:
+    session.update(data)
+    session.save()
+    print(SessionStore(session.session_key)["role"])
+"""
+    command = [sys.executable, "-c", source]
+    assert subprocess.check_output(command, cwd=PACKAGE, text=True, timeout=60) == "admin\nguest\n"
 
 
 def test_timeouts(cache):
