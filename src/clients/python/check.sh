@@ -14,7 +14,7 @@ unset PYTHONDONTWRITEBYTECODE
 pins=(
   ruff==0.17.8 mypy==2.5.0 pytest==9.0.2 aetcd==1.0.0 grpcio==1.85.1 grpcio-tools==1.85.1 protobuf==7.37.1
   types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261227
-  Django==5.2.20 gevent==26.9.0 gunicorn==27.0.1
+  Django==5.2.20 gevent==26.9.0 gunicorn==27.0.1 freezegun==1.5.5
 )
 # The oldest allowed versions. They have no wheels for Python 3.13 and later, where their tests are skipped.
 oldest=(grpcio==1.60.0 protobuf==4.22.0)

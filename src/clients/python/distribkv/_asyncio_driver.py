@@ -3,14 +3,14 @@
 import asyncio
 import concurrent.futures
 import os
-from time import monotonic
 from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from . import _fork
+from . import _clock, _fork
 from . import _wire as wire
+from ._clock import GrpcTimeout, monotonic
 from ._native import start_thread
 from ._network import Metadata, Target, look_up
 from ._operations import Call
@@ -40,9 +40,11 @@ class AsyncChannel:
         if not (self._is_new or self.is_ready()):
             raise ended(self._address)
         self._is_new = False
-        receive = self._download if method is wire.DOWNLOAD else self._stubs[method]
         try:
-            answer = await receive(request, timeout=timeout, metadata=metadata)
+            if method is wire.DOWNLOAD:
+                answer = await self._download(request, timeout, metadata)
+            else:
+                answer = await self._stubs[method](request, timeout=GrpcTimeout(timeout), metadata=metadata)
             if answer is None:
                 raise DecodeError
             return method.parse(answer)
@@ -56,9 +58,9 @@ class AsyncChannel:
     async def _download(self, request: bytes, timeout: float, metadata: Metadata) -> bytes:
         """Uses a stream, because a unary call shows its headers only at its end."""
         start: Any = self._channel.unary_stream(str(wire.DOWNLOAD))
-        stream = start(request, timeout=timeout * wire.DOWNLOAD_TIMEOUTS, metadata=metadata)
+        stream = start(request, timeout=GrpcTimeout(timeout * wire.DOWNLOAD_TIMEOUTS), metadata=metadata)
         try:
-            await asyncio.wait_for(stream.initial_metadata(), timeout)
+            await _clock.wait_for(stream.initial_metadata(), timeout)
             return b"".join([message async for message in stream])
         except asyncio.TimeoutError:
             empty = grpc.aio.Metadata()

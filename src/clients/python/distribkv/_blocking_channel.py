@@ -12,6 +12,7 @@ import grpc
 
 from . import _grpcio
 from . import _wire as wire
+from ._clock import GrpcTimeout
 from ._fork import Process
 from ._grpcio import UnaryCall, plugin_lock
 from ._native import RLock, thread_id
@@ -104,7 +105,8 @@ class BlockingChannel(PublicChannel):
             if not self._process.try_enter(thread, None):
                 return None
             self._check_transport(timeout)
-            return self._parse(wire.SHARD_BATCH, self._stubs[wire.SHARD_BATCH], request, timeout, metadata)
+            stub = self._stubs[wire.SHARD_BATCH]
+            return self._parse(wire.SHARD_BATCH, stub, request, GrpcTimeout(timeout), metadata)
         except AttemptError as failure:
             return failure
         finally:

@@ -11,11 +11,11 @@ import atexit
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
-from time import monotonic
 from typing import Any, TypeVar
 
 from . import _fork
 from ._blocking_channel import BlockingChannel, BlockingNetwork
+from ._clock import monotonic
 from ._errors import ClosedError, ForkedError
 from ._grpcio import may_have_plugin
 from ._lanes import abandoned

@@ -12,13 +12,13 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from time import monotonic
 from typing import Any, TypeVar
 
 from grpc import StatusCode
 
-from . import _log
+from . import _clock, _log
 from . import _wire as wire
+from ._clock import monotonic
 from ._connection import Connection, Credential, Identity
 from ._dial import Dialer
 from ._errors import NotFinalizedError, UnavailableError
@@ -89,7 +89,7 @@ class Cluster:
             connection.retire()
         deadline = monotonic() + self.options.attempt_timeout
         while self._tasks and monotonic() < deadline:
-            await asyncio.wait(self._tasks, timeout=deadline - monotonic())
+            await _clock.wait(self._tasks, deadline - monotonic())
 
     def explain(self, failure: AttemptError) -> str:
         """The message for a call whose time is over."""
@@ -217,7 +217,7 @@ class Cluster:
                 return
             # A new connection may reach a better node.
             if has_failed and (dial := self._dials.get(connection.address)):
-                await asyncio.wait([dial], timeout=self.options.attempt_timeout)
+                await _clock.wait([dial], self.options.attempt_timeout)
             connection.is_suspect = not self._add(connection)
 
         def release(task: asyncio.Task[None]) -> None:
@@ -272,7 +272,7 @@ class Cluster:
         pause = self._pauses.pop(address, 0.0)
         connection = None
         try:
-            await asyncio.sleep(pause)
+            await _clock.sleep(pause)
             connection, all_answered = await self._timed_dial(address)
             if previous and previous.identity == connection.identity:
                 # Every node of the cluster accepts the token, and a login is slow.

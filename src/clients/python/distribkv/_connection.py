@@ -8,12 +8,12 @@ import asyncio
 import re
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
 from grpc import StatusCode
 
 from . import _wire as wire
+from ._clock import monotonic
 from ._errors import OverloadedError, UnauthenticatedError
 from ._network import Channel, Metadata, Target
 from ._options import Options

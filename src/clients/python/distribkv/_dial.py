@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import Callable
 
+from . import _clock
 from ._connection import Connection, Identity, Spawn
 from ._errors import NotFinalizedError, UnavailableError
 from ._network import Network, Target
@@ -45,7 +46,7 @@ class Dialer:
 
         async def connect(ip: str) -> None:
             if ip == failed_ip and len(ips) > 1:
-                await asyncio.sleep(HEAD_START)
+                await _clock.sleep(HEAD_START)
             target = Target(address, ip, self._options.tls)
             try:
                 connection = Connection(target, await self._network.open(target), self._options, self._spawn)

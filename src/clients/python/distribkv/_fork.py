@@ -9,10 +9,10 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from time import monotonic
 from typing import Protocol
 
 from . import _grpcio
+from ._clock import monotonic
 from ._errors import ForkedError
 from ._native import Local, sleep, thread_id
 

@@ -10,7 +10,6 @@ import gc
 import os
 import re
 import threading
-import time
 from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import cache
@@ -21,6 +20,7 @@ from typing import Any
 
 import grpc
 
+from ._clock import wall
 from ._native import Local, RLock, thread_id
 from ._status import NOT_BEGUN
 
@@ -116,7 +116,7 @@ class UnaryCall:
         tail = self._message, self._status
         # Each batch ends with one event.
         batches = [(head + tail, self)] if self.events_due == 1 else [(head, self), (tail, self)]
-        flags, deadline = cygrpc.PropagationConstants.GRPC_PROPAGATE_DEFAULTS, time.time() + timeout
+        flags, deadline = cygrpc.PropagationConstants.GRPC_PROPAGATE_DEFAULTS, wall() + timeout
         self._call = channel._channel.integrated_call(
             flags, path.encode(), None, deadline, metadata, None, batches
         )

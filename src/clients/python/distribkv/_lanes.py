@@ -18,14 +18,14 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from time import monotonic
 from typing import Any
 
 from grpc import StatusCode
 
+from . import _clock, _log
 from . import _errors as errors
-from . import _log
 from . import _wire as wire
+from ._clock import monotonic
 from ._cluster import REFRESH_PAUSE, Cluster
 from ._connection import Connection
 from ._offer import Offer, Report, Turn
@@ -104,7 +104,7 @@ class Lane(ABC):
         self._failure = NO_ANSWER
         self._failures = 0
         self._timeouts = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Future[None] | None = None
         self._sweep_at = math.inf
         # The next call completes it.
         self._arrival: asyncio.Future[None] | None = None
@@ -213,16 +213,19 @@ class Lane(ABC):
             self._expire(monotonic() + delay + self._cluster.options.attempt_timeout / 4)
         if self._has_work():
             _log.retrying(failure, self._logged_shard)
-        await asyncio.sleep(delay)
+        await _clock.sleep(delay)
 
     def _set_timer(self, at: float) -> None:
         if self._timer:
             self._timer.cancel()
         self._sweep_at = at
         if at < math.inf:
-            self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._sweep)
+            self._timer = _clock.alarm(at - monotonic())
+            self._timer.add_done_callback(self._sweep)
 
-    def _sweep(self) -> None:
+    def _sweep(self, timer: asyncio.Future[None]) -> None:
+        if timer.cancelled():
+            return
         self._expire(monotonic())
         deadlines = [call.deadline for call in (*self._sent, *self._queue) if not call.future.done()]
         self._set_timer(max(min(deadlines, default=math.inf), monotonic() + SWEEP_PAUSE))
@@ -338,7 +341,7 @@ class ShardLane(Lane):
             return
         if self.session and not (self._sent or self._queue):
             self._arrival = asyncio.Future()
-            await asyncio.wait([self._arrival], timeout=ACKNOWLEDGE_DELAY)
+            await _clock.wait([self._arrival], ACKNOWLEDGE_DELAY)
             if not self._queue:
                 await self.session.acknowledge(self._attempt_timeout())
             return

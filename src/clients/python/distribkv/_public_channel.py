@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from time import monotonic
 from typing import Any, TypeVar
 
 import grpc
@@ -15,6 +14,7 @@ from google.protobuf.message import DecodeError
 
 from . import _grpcio
 from . import _wire as wire
+from ._clock import GrpcTimeout, monotonic
 from ._fork import Process
 from ._native import RLock, is_gevent_active, sleep, thread_id
 from ._network import Metadata
@@ -54,13 +54,13 @@ class PublicChannel:
             deadline = monotonic() + timeout
             self._check_transport(timeout)
             receive = self._first_page if method == wire.SCAN else self._stubs[method]
-            return self._parse(method, receive, request, deadline - monotonic(), metadata)
+            return self._parse(method, receive, request, GrpcTimeout(deadline - monotonic()), metadata)
 
         return await self._threads.run_on_helper(partial(self._between_forks, call))
 
     def _check_transport(self, timeout: float) -> None:
         try:
-            answer = self._parse(wire.IDENTIFY, self._stubs[wire.IDENTIFY], b"", timeout)
+            answer = self._parse(wire.IDENTIFY, self._stubs[wire.IDENTIFY], b"", GrpcTimeout(timeout))
         except AttemptError as failure:
             # The caller's own request was not sent.
             failure.is_lost = False

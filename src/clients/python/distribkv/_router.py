@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from time import monotonic
 from typing import Any, TypeVar
 
 from grpc import StatusCode
 
+from . import _clock, _log
 from . import _errors as errors
-from . import _log
+from ._clock import monotonic
 from ._cluster import Cluster
 from ._connection import Connection
 from ._lanes import NO_ANSWER, Budget, ShardLane, TableLane, fail
@@ -67,7 +67,7 @@ class Router:
         failures = 0
         while (remaining := deadline - monotonic()) > 0:
             try:
-                return await asyncio.wait_for(attempt(), remaining)
+                return await _clock.wait_for(attempt(), remaining)
             except asyncio.TimeoutError:
                 break
             except AttemptError as failure:
@@ -77,7 +77,7 @@ class Router:
             if last.code == StatusCode.DEADLINE_EXCEEDED:
                 attempt_timeout *= 2
             _log.retrying(last, None)
-            await asyncio.sleep(min(last.backoff(failures), deadline - monotonic()))
+            await _clock.sleep(min(last.backoff(failures), deadline - monotonic()))
             failures += 1
         raise last.error(self.cluster.explain(last))
 
@@ -149,7 +149,7 @@ class Router:
         self._withdraw_offers()
         deadline = monotonic() + self.options.attempt_timeout
         while (tasks := [lane.task for lane in self._all_lanes() if lane.task]) and monotonic() < deadline:
-            await asyncio.wait(tasks, timeout=deadline - monotonic())
+            await _clock.wait(tasks, deadline - monotonic())
         fail(self._stop_lanes(CLOSED), errors.ClosedError, CLOSED)
         await asyncio.gather(*(session.close() for session in self._sessions()))
         await self.cluster.close()

@@ -5,9 +5,9 @@ works only within one session. So a session is replaced only after the shard has
 """
 
 from contextlib import suppress
-from time import monotonic
 
 from . import _wire as wire
+from ._clock import monotonic
 from ._cluster import Cluster
 from ._connection import Connection, Credential
 from ._status import AttemptError

@@ -13,6 +13,7 @@ from importlib import import_module
 from queue import Empty
 from typing import Any, Generic, TypeVar
 
+from ._clock import Loop
 from ._native import RLock, SimpleQueue, start_thread, thread_id
 
 T = TypeVar("T")
@@ -116,7 +117,7 @@ class Threads:
         self.post: Callable[[Callable[[], object]], None] = inbox.queue.put
         self.is_idle: Callable[[], bool] = inbox.queue.empty
         self.ids: set[int] = set()
-        self._loop = asyncio.SelectorEventLoop(inbox)
+        self._loop = Loop(inbox)
         self._loop_lock = RLock()
         self._is_started = False
         self._jobs = SimpleQueue()
