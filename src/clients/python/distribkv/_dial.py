@@ -37,14 +37,14 @@ class Dialer:
         Also returns whether all IP addresses of its family have answered. Nodes often serve only one family.
         The handshakes and Identify take up to four round trips, so they get twice the time of the last dial.
         """
-        grown = min(2 * last_duration, CONNECT_TIMEOUT_MAX)
-        timeout = max(self._options.attempt_timeout, CONNECT_TIMEOUT_MIN, grown)
+        short = max(self._options.attempt_timeout, CONNECT_TIMEOUT_MIN)
+        grown = max(short, min(2 * last_duration, CONNECT_TIMEOUT_MAX))
         ips = await self._look_up(host_of(address))
         opened: list[Connection] = []
         identified: list[Connection] = []
         failures: list[AttemptError] = []
 
-        async def connect(ip: str) -> None:
+        async def connect(ip: str, timeout: float) -> None:
             if ip == failed_ip and len(ips) > 1:
                 await _clock.sleep(HEAD_START)
             target = Target(address, ip, self._options.tls)
@@ -56,7 +56,18 @@ class Dialer:
             except AttemptError as failure:
                 failures.append(failure)
 
-        tasks = {self._spawn(connect(ip)) for ip in random.sample(ips, min(len(ips), IPS_MAX))}
+        async def connect_beside(first: asyncio.Task[None], ip: str, delay: float) -> None:
+            """grpcio does not show whether a link is slow or was cut. After a cut, a new handshake wins."""
+            await _clock.wait([first], delay)
+            if not first.done():
+                await connect(ip, short)
+
+        tasks = set()
+        for ip in random.sample(ips, min(len(ips), IPS_MAX)):
+            first = self._spawn(connect(ip, grown))
+            tasks.add(first)
+            for step in range(1, round(grown / short)):
+                tasks.add(self._spawn(connect_beside(first, ip, step * short)))
         try:
             own: list[Connection] = []
             while tasks and not own:

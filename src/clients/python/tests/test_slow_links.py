@@ -5,12 +5,15 @@ from contextlib import closing, suppress
 
 from grpc import StatusCode
 
+import distribkv as kv
+from distribkv import _dial
 from distribkv import _wire as wire
 from distribkv._dial import CONNECT_TIMEOUT_MIN
 from distribkv._wire import pb
 from fake import Node, both_clerks, hang, refuse, until
 
 ATTEMPT_TIMEOUT = 0.4
+ROUND_TRIP = 0.75
 
 
 class DistantNode(Node):
@@ -37,6 +40,48 @@ class SlowlyIdentifiedNode(Node):
 async def test_the_time_for_a_dial_grows(clerk_class):
     async with SlowlyIdentifiedNode() as node, clerk_class(node.address, attempt_timeout=0.5) as clerk:
         await clerk.ping(timeout=20)
+
+
+def test_a_long_dial_does_not_delay_the_recovery_from_a_partition(monkeypatch):
+    # After a long partition, a dial has the longest timeout. This one would outlast the call.
+    dial = _dial.Dialer.dial
+    monkeypatch.setattr(_dial, "CONNECT_TIMEOUT_MAX", 60)
+    monkeypatch.setattr(_dial.Dialer, "dial", lambda it, address, ip, _, own: dial(it, address, ip, 60, own))
+
+    async def recover(clerk_class):
+        async with Node() as node, clerk_class(node.address, attempt_timeout=0.5) as clerk:
+            node.frozen_paths.add(wire.IDENTIFY)
+            ping = asyncio.create_task(clerk.ping(timeout=20))
+            await until(lambda: len(node.paths) > 1 or ping.done())
+            node.frozen_paths.clear()
+            await ping
+            assert node.timeouts[0] > 20 and wire.SHARDS in node.paths
+
+    both_clerks(recover)()
+
+
+def test_tls_connects_with_a_long_round_trip(secure_address):
+    async def copy(reader, writer):
+        call_later = asyncio.get_running_loop().call_later
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                call_later(ROUND_TRIP / 2, writer.write, data)
+        writer.close()
+
+    async def relay(reader, writer):
+        with closing(writer), suppress(asyncio.CancelledError):
+            # The handshake of TCP.
+            await asyncio.sleep(ROUND_TRIP)
+            answers, requests = await asyncio.open_connection("127.0.0.1", secure_address.split(":")[1])
+            await asyncio.gather(copy(reader, requests), copy(answers, writer))
+
+    async def read(clerk_class):
+        tls = kv.Tls("data/tls/ca.crt", "data/tls/client.crt", "data/tls/client.key")
+        with closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as server:
+            async with clerk_class(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls=tls) as clerk:
+                assert await clerk.get("missing", timeout=40) is None
+
+    both_clerks(read)()
 
 
 @both_clerks
