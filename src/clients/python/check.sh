@@ -12,7 +12,7 @@ python=$venv/bin/python
 export PYTHONPYCACHEPREFIX=$venv/bytecode
 unset PYTHONDONTWRITEBYTECODE
 pins=(
-  ruff==0.17.8 mypy==2.5.0 pytest==9.0.2 aetcd==1.0.0 grpcio==1.85.1 grpcio-tools==1.85.1 protobuf==7.37.1
+  ruff==0.17.8 mypy==2.5.0 pytest==9.0.2 aetcd==1.0.0 grpcio==1.86.1 grpcio-tools==1.85.1 protobuf==7.37.1
   types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261227
   Django==5.2.20 gevent==26.9.0 gunicorn==27.0.1 freezegun==1.5.5
 )

@@ -28,6 +28,9 @@ READY = grpc.ChannelConnectivity.READY.value[0]
 # The default starts a `threading.Thread` for each stream, which gevent turns into a greenlet.
 STREAMS_WITHOUT_THREAD = ("SingleThreadedUnaryStream", 1)
 FORKS_BY_DEFAULT = [1, 80]
+# The minor versions that check.sh pins. Only these and the ones between them get the fast path.
+TESTED_MIN, TESTED_MAX = [1, 60], [1, 86]
+FAST_PATH_SWITCH = "DISTRIBKV_GRPCIO_FAST_PATH"
 THREAD_NAMES = (b"event_engine", b"grpc_", b"lifeguard", b"timer_manager")
 TRIAL_PATH = "/distribkv.Trial/Call"
 TRIAL_TIMEOUT = 0.1
@@ -36,6 +39,18 @@ CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 cygrpc: Any = getattr(getattr(grpc, "_cython", None), "cygrpc", None)
 observability: Any = getattr(grpc, "_observability", None)
+
+
+def version() -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", grpc.__version__)[:2]]
+
+
+def is_off(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in ("0", "f", "false", "n", "no")
+
+
+def allows_fast_path() -> bool:
+    return TESTED_MIN <= version() <= TESTED_MAX and not is_off(FAST_PATH_SWITCH)
 
 
 def open_channel(
@@ -50,7 +65,7 @@ def open_channel(
 
 
 def supports(channel: grpc.Channel) -> bool:
-    return type(channel) is supported_type()
+    return allows_fast_path() and type(channel) is supported_type()
 
 
 @cache
@@ -78,9 +93,7 @@ def can_fork() -> bool:
     with suppress(AttributeError):
         if cygrpc.is_fork_support_enabled():
             return True
-    version = [int(number) for number in re.findall(r"\d+", grpc.__version__)]
-    is_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no")
-    return version >= FORKS_BY_DEFAULT and not is_off
+    return version() >= FORKS_BY_DEFAULT and not is_off("GRPC_ENABLE_FORK_SUPPORT")
 
 
 def may_have_threads() -> bool:
@@ -213,7 +226,9 @@ def may_have_plugin() -> bool:
 
 
 def replace_locks(channel: grpc.Channel, senders: Container[int]) -> bool:
-    """Returns whether it has found them. The new locks also work between real threads under gevent."""
+    """Returns whether it has replaced them. The new locks also work between real threads under gevent."""
+    if not allows_fast_path():
+        return False
     conditions = [field for field in state_of(channel) if isinstance(field, threading.Condition)]
     if len(conditions) != 1 or not isinstance(plugin_lock.shared, RLock):
         return False

@@ -20,6 +20,7 @@ PROGRAMS = Path(__file__).resolve().parent / "programs"
 # check.sh installs them here.
 OLDEST = Path(sys.prefix) / "oldest"
 FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
+PUBLIC_API = {"DISTRIBKV_GRPCIO_FAST_PATH": "0"}
 # With the variable LONG, all programs run on both.
 VERSIONS = ["current", "oldest"]
 both_versions = pytest.mark.parametrize("env", VERSIONS, indirect=True)
@@ -63,20 +64,22 @@ def test_a_child_works_or_gets_the_remedy(address, env):
     assert f"{FORK_SUPPORT}=1" in run("fork_once.py", address, env)
 
 
-@pytest.mark.parametrize("change", ["wrapper", "opaque-wrapper", "plugin", "module", "signature"])
+@pytest.mark.parametrize(
+    "change", ["wrapper", "opaque-wrapper", "plugin", "module", "signature", "version", "switch"]
+)
 def test_a_changed_grpcio(address, env, change):
     run("changed_grpcio.py", address, env | {"CHANGE": change})
 
 
 def test_forks_on_the_public_api(address, env):
-    run("forks.py", address, env | {"PUBLIC_API": "1"})
+    run("forks.py", address, env | PUBLIC_API)
 
 
 def test_signals_at_any_point(address, env):
     run("signals.py", address, env)
 
 
-@pytest.mark.parametrize("extra", [{}, {"INIT_GEVENT": "1"}, {"PUBLIC_API": "1"}, {"UNKNOWN_LOCKS": "1"}])
+@pytest.mark.parametrize("extra", [{}, {"INIT_GEVENT": "1"}, PUBLIC_API, {"UNKNOWN_LOCKS": "1"}])
 def test_gevent(address, env, extra):
     run("greenlets.py", address, env | extra)
 

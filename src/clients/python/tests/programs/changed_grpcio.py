@@ -1,4 +1,4 @@
-"""A tracer wraps the channels, a plugin observes them, or a later grpcio has other private names."""
+"""A tracer wraps the channels, a plugin observes them, a later grpcio differs, or the switch is off."""
 
 import functools
 import os
@@ -37,6 +37,11 @@ match change := os.environ["CHANGE"]:
         grpc.insecure_channel = open_traced
     case "plugin":
         _observability.set_plugin(Plugin())
+    case "version":
+        major, minor = map(int, grpc.__version__.split(".")[:2])
+        grpc.__version__ = f"{major}.{minor + 1}.0rc1" if minor > 60 else "2.0.0"
+    case "switch":
+        os.environ["DISTRIBKV_GRPCIO_FAST_PATH"] = "0"
     case "module":
         del grpc._cython
     case "signature":
@@ -58,3 +63,5 @@ clerk.put_many({f"{key}{n}": bytes(400_000) for n in range(8)})
 assert len(list(clerk.scan(key))) == 9
 assert all(observed) and bool(observed) == (change == "plugin")
 assert clerk.delete_prefix(key) == 9
+if change in ("version", "switch"):
+    assert _observability._plugin_lock is plugin_lock and "send_directly" not in functions

@@ -8,8 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import distribkv as kv
 
-if "PUBLIC_API" in os.environ:
-    kv._grpcio.supports = lambda _: False
 clerk, key = kv.Clerk(sys.argv[1], timeout=30), f"forks {os.getpid()}"
 reader, writer = os.pipe()
 is_running = True

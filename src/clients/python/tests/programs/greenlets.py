@@ -15,10 +15,9 @@ import distribkv as kv
 
 if "INIT_GEVENT" in os.environ:
     init_gevent()
-if "PUBLIC_API" in os.environ:
-    kv._grpcio.supports = lambda _: False
-if is_serial := "UNKNOWN_LOCKS" in os.environ:
+if "UNKNOWN_LOCKS" in os.environ:
     kv._grpcio.state_of = lambda _: []
+is_serial = "UNKNOWN_LOCKS" in os.environ or "DISTRIBKV_GRPCIO_FAST_PATH" in os.environ
 clerk, key = kv.Clerk(sys.argv[1], timeout=30), f"greenlets {os.getpid()}/"
 
 
