@@ -15,6 +15,9 @@ const (
 	// drainedRetriesMax bounds the attempts of a request that follow a GOAWAY without a pause.
 	drainedRetriesMax = 3
 	retryAfterMax     = 10 * time.Second
+
+	pollPauseMin = 10 * time.Millisecond
+	pollPauseMax = 250 * time.Millisecond
 )
 
 // A backoff paces the attempts of one request.
@@ -41,6 +44,14 @@ func (b *backoff) delay(f *failure) time.Duration {
 }
 
 func (b *backoff) wait(ctx context.Context, f *failure) { sleep(ctx, b.delay(f)) }
+
+// A pollPause grows with each use.
+type pollPause struct{ longest time.Duration }
+
+func (p *pollPause) wait(ctx context.Context) {
+	p.longest = min(max(2*p.longest, pollPauseMin), pollPauseMax)
+	sleep(ctx, p.longest/2+rand.N(p.longest/2))
+}
 
 func sleep(ctx context.Context, duration time.Duration) {
 	select {

@@ -63,6 +63,8 @@ func (c *Config) validate() error {
 type Clerk struct {
 	config  Config
 	pool    *pool
+	waits   waitPool
+	clock   lockClock
 	ctx     context.Context // ends at Close
 	cancel  context.CancelFunc
 	tasks   sync.WaitGroup
@@ -88,6 +90,7 @@ func New(config Config) (*Clerk, error) {
 	c := &Clerk{config: config}
 	c.pool = newPool(&c.config)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.waits.config, c.waits.ctx = &c.config, c.ctx
 	// This table belongs to no cluster, so the first call replaces it.
 	c.table.Store(c.newTable(identity{}, []*shard{{lastSlot: slots - 1}}))
 	c.tasks.Go(c.refreshAddresses)
@@ -107,6 +110,7 @@ func (c *Clerk) Ping(ctx context.Context) error {
 func (c *Clerk) Close() error {
 	c.cancel()
 	c.tasks.Wait()
+	c.waits.awaitClosed()
 	c.pool.close()
 	return nil
 }

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 )
@@ -29,6 +30,9 @@ const (
 	scanBytesMax = 1 << 20
 	// windowBytes is fixed, because gRPC's estimate of the window costs a ping for each answer.
 	windowBytes = 4 << 20
+	// pingInterval is the shortest that gRPC allows.
+	pingInterval = 10 * time.Second
+	pingTimeout  = 8 * time.Second
 )
 
 // An identity distinguishes a cluster from all others, also from itself before a wipe or a restore.
@@ -68,7 +72,7 @@ func (d dialer) connect(ctx context.Context, ip string) (*connection, *failure) 
 	}
 	c := &connection{config: config, address: address, socket: &socket{Conn: tcp, openedAt: time.Now()}}
 	c.login.turn = make(chan struct{}, 1)
-	if c.channel, err = newChannel(c.socket, address, c.tlsConfig()); err != nil {
+	if c.channel, err = d.newChannel(c.socket, c.tlsConfig()); err != nil {
 		tcp.Close()
 		return nil, unavailable("%s: %v", address, err)
 	}
@@ -104,13 +108,13 @@ func decodeIdentity(answer wire.Message) identity {
 	}
 }
 
-func newChannel(socket *socket, address string, config *tls.Config) (*grpc.ClientConn, error) {
+func (d dialer) newChannel(socket *socket, config *tls.Config) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
 	if config != nil {
 		security = credentials.NewTLS(config)
 	}
 	var isUsed atomic.Bool
-	return grpc.NewClient("passthrough:///"+url.PathEscape(address),
+	options := []grpc.DialOption{
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 			if isUsed.Swap(true) {
 				return nil, errors.New("the connection has ended")
@@ -122,7 +126,12 @@ func newChannel(socket *socket, address string, config *tls.Config) (*grpc.Clien
 		grpc.WithStaticStreamWindowSize(windowBytes),
 		grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{}), grpc.MaxCallRecvMsgSize(answerBytesMax)),
-	)
+	}
+	if d.sendsPings {
+		pings := keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout}
+		options = append(options, grpc.WithKeepaliveParams(pings))
+	}
+	return grpc.NewClient("passthrough:///"+url.PathEscape(d.address), options...)
 }
 
 // isBroken reports whether the connection takes no further calls.

@@ -151,7 +151,7 @@ func TestContractEndpoints(t *testing.T) {
 			wantError(t, err, nil)
 			defer clerk.Close()
 			want(t, endpoints{c.Text, clerk.config.Endpoints, clerk.config.TLS != nil}, c)
-			channel, err := newChannel(nil, c.Addresses[0], nil)
+			channel, err := dialer{address: c.Addresses[0]}.newChannel(nil, nil)
 			wantError(t, err, nil)
 			channel.Close()
 		})

@@ -43,6 +43,8 @@ type dialer struct {
 	address  string
 	home     identity // zero before the first connection
 	timeouts int      // of the handshakes since the last success
+	// sendsPings detects a silent node during calls that are silent themselves.
+	sendsPings bool
 }
 
 type dialed struct {

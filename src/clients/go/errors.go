@@ -12,7 +12,8 @@ import (
 )
 
 // Each error of a call matches exactly one of these kinds with [errors.Is]. If a timeout or the context ended
-// the call, it also matches [context.DeadlineExceeded] or [context.Canceled].
+// the call, it also matches [context.DeadlineExceeded] or [context.Canceled]. A wait for a change may match
+// only the latter two.
 var (
 	// ErrOutcomeUnknown means that a write may have been executed. All other kinds guarantee that it was not.
 	ErrOutcomeUnknown = errors.New("distribkv: the write may have been executed")

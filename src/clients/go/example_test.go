@@ -95,3 +95,23 @@ func ExampleClerk_ScanPrefix() {
 	// fruit/pear is green
 	// 2 deleted
 }
+
+func ExampleClerk_States() {
+	ctx, clerk := connect()
+	defer clerk.Close()
+
+	for kv, err := range clerk.States(ctx, "config/limit") {
+		if err != nil {
+			panic(err)
+		}
+		if kv.Exists() {
+			fmt.Printf("the limit is %s\n", kv.Value)
+			break
+		}
+		fmt.Println("no limit")
+		go clerk.Put(ctx, "config/limit", []byte("100"))
+	}
+	// Output:
+	// no limit
+	// the limit is 100
+}

@@ -38,6 +38,7 @@ type fake struct {
 	opened      uint64
 	requests    map[string][]wire.Message // by method
 	faults      []fault                   // one for each of the next batches and scans
+	wait        fault                     // serves each KV.Wait
 	streams     []*fakeStream
 	exchange    func(grpc.ServerStream) error // serves KV.Exchange in place of the node
 }
@@ -151,6 +152,8 @@ func (f *fake) answer(ctx context.Context, method string, body wire.Message) (wi
 		f.requests[method] = append(f.requests[method], body)
 		if (method == wire.KV_ShardBatch || method == wire.KV_Scan) && len(f.faults) > 0 {
 			handle, f.faults = f.faults[0], f.faults[1:]
+		} else if method == wire.KV_Wait {
+			handle = f.wait
 		}
 	})
 	return handle(ctx, func() (wire.Message, error) { return f.execute(method, headers, body) })
@@ -178,6 +181,8 @@ func (f *fake) execute(method string, headers metadata.MD, body wire.Message) (m
 		return f.table(), nil
 	case method == wire.Cluster_Features:
 		return m.AddText(wire.FeaturesResponse_Enabled, f.feature), nil
+	case method == wire.KV_Wait:
+		return f.read(body.Bytes(wire.WaitRequest_Key)), nil
 	case method == wire.KV_Scan:
 		return nil, nil
 	case method == wire.Session_Open:
@@ -250,12 +255,18 @@ func (f *fake) batch(body wire.Message) (wire.Message, error) {
 	return s.answers[sequence], nil
 }
 
+// read returns a GetResponse. The mod revision is the length of the value.
+func (f *fake) read(key []byte) (m wire.Message) {
+	value := f.values[string(key)]
+	kv := m.AddText(wire.KeyValue_Value, value).AddUint(wire.KeyValue_ModRevision, uint64(len(value)))
+	return m.AddBytes(wire.GetResponse_Kv, kv)
+}
+
 func (f *fake) apply(ops []wire.Message) (answer wire.Message) {
 	for _, op := range ops[:min(len(ops), f.outcomesMax)] {
 		var m wire.Message
 		if get := op.Bytes(wire.ShardOperation_Get); get != nil {
-			kv := m.AddText(wire.KeyValue_Value, f.values[string(get.Bytes(wire.GetRequest_Key))])
-			m = m.AddBytes(wire.ShardOutcome_Get, m.AddBytes(wire.GetResponse_Kv, kv))
+			m = m.AddBytes(wire.ShardOutcome_Get, f.read(get.Bytes(wire.GetRequest_Key)))
 		} else {
 			request := op.Bytes(wire.ShardOperation_Append)
 			key := string(request.Bytes(wire.AppendRequest_Key))

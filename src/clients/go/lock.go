@@ -28,6 +28,7 @@ var (
 // A Lock is an acquired lock. It renews itself until it is released or lost, even if it becomes unreachable.
 // It is safe for concurrent use, and not reentrant.
 type Lock struct {
+	clerk      *Clerk
 	claim      *lockClaim
 	ttl        time.Duration
 	ctx        context.Context
@@ -35,27 +36,33 @@ type Lock struct {
 	renewedAt  atomic.Pointer[time.Time] // before the last confirmed write was sent
 	renewalErr atomic.Pointer[error]     // nil after a confirmed renewal
 	release    sync.Once
+	tagWarning sync.Once
 }
 
 // Lock waits for a lock until ctx ends, also during an outage. It then returns [ErrLockBusy] or the error of
 // its last call. An acquired lock does not end with ctx. ttl is how long it outlives its holder: 1 s to 24 h.
+// Waiters get the lock in about the order of their arrival.
+//
+// A lock on KEY reserves the key KEY/token, and all keys below KEY/token/queue/. It overwrites a number in
+// KEY/token, and fails with [ErrNotAnInteger] on another value. Without a tag, that key is KEY/token{KEY}.
 func (c *Clerk) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
-	contender := &lockContender{store: c, key: key, ttl: ttl}
+	contender := &lockContender{clerk: c, store: c, key: key, ttl: ttl}
 	defer contender.leave()
 	return contender.wait(ctx)
 }
 
-// TryLock is like [Clerk.Lock], but makes only one attempt.
+// TryLock is like [Clerk.Lock], but makes only one attempt, and ignores the waiters.
 func (c *Clerk) TryLock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
-	contender := &lockContender{store: c, key: key, ttl: ttl}
+	contender := &lockContender{clerk: c, store: c, key: key, ttl: ttl}
 	defer contender.leave()
 	return contender.attempt(ctx)
 }
 
-func newLock(ctx context.Context, claim *lockClaim, ttl time.Duration, sentAt time.Time) *Lock {
-	l := &Lock{claim: claim, ttl: ttl}
+func (c *Clerk) newLock(ctx context.Context, claim *lockClaim, ttl time.Duration, sentAt time.Time) *Lock {
+	l := &Lock{clerk: c, claim: claim, ttl: ttl}
 	l.ctx, l.end = context.WithCancelCause(context.WithoutCancel(ctx))
 	l.renewedAt.Store(&sentAt)
+	c.clock.addLocks(1)
 	go l.keep()
 	go l.watch()
 	return l
@@ -73,7 +80,7 @@ func (l *Lock) Context() context.Context { return l.ctx }
 // Err returns nil while the lock is held, and from then on an [ErrLockLost]. It makes no call. It reads the
 // clock, so it is also correct directly after a pause of the process.
 func (l *Lock) Err() error {
-	if lockRemaining(*l.renewedAt.Load(), l.ttl) <= 0 {
+	if l.untilLoss() <= 0 {
 		cause := errLockExpired
 		if last := l.renewalErr.Load(); last != nil {
 			cause = fmt.Errorf("%w (%v)", cause, *last)
@@ -84,7 +91,8 @@ func (l *Lock) Err() error {
 }
 
 // Txn is like [Clerk.Txn] on keys with the lock's tag, but fails with [ErrLockLost] without the lock.
-// Else must be empty, because the lock could not guard it.
+// Else must be empty, because the lock could not guard it. A key with another tag fails with
+// [ErrCrossShard] unless it happens to have the same shard, so Config.Logger gets a warning.
 func (l *Lock) Txn(ctx context.Context, txn Txn) (Result, error) {
 	err := l.Err()
 	if len(txn.Else) > 0 {
@@ -92,6 +100,9 @@ func (l *Lock) Txn(ctx context.Context, txn Txn) (Result, error) {
 	}
 	if err != nil {
 		return Result{Err: err}, err
+	}
+	if !txn.hasOnlyTag(tagOf(l.claim.key)) {
+		l.tagWarning.Do(func() { l.clerk.config.Logger.Warn("a guarded key lacks the tag of its lock") })
 	}
 	txn.If = append([]Condition{l.Guard()}, txn.If...)
 	txn.Else = []Op{OpGet(l.claim.key)}
@@ -139,8 +150,8 @@ func (l *Lock) Release(ctx context.Context) (err error) {
 
 func (l *Lock) keep() {
 	for l.Err() == nil {
-		if dueIn := l.ttl/3 - lockElapsed(*l.renewedAt.Load()); dueIn > 0 {
-			sleep(l.ctx, min(dueIn, lockPauseMax))
+		if l.untilRenewal() > 0 {
+			l.clerk.clock.sleep(l.ctx, l.untilRenewal)
 			continue
 		}
 		switch sentAt, isHeld, err := l.claim.renew(l.ctx, l.ttl); {
@@ -148,7 +159,7 @@ func (l *Lock) keep() {
 			l.end(errLockClosed)
 		case err != nil:
 			l.renewalErr.Store(&err)
-			sleep(l.ctx, lockPauseMax)
+			sleep(l.ctx, lockRetryPause)
 		case !isHeld:
 			l.end(errLockRemoved)
 		case l.Err() == nil:
@@ -163,10 +174,15 @@ func (l *Lock) keep() {
 
 // watch ends the context in time, also while a renewal is stuck.
 func (l *Lock) watch() {
+	defer l.clerk.clock.addLocks(-1)
 	for l.Err() == nil {
-		sleep(l.ctx, min(lockRemaining(*l.renewedAt.Load(), l.ttl), lockPauseMax))
+		l.clerk.clock.sleep(l.ctx, l.untilLoss)
 	}
 }
+
+func (l *Lock) untilRenewal() time.Duration { return l.ttl/3 - lockElapsed(*l.renewedAt.Load()) }
+
+func (l *Lock) untilLoss() time.Duration { return lockRemaining(*l.renewedAt.Load(), l.ttl) }
 
 // lockRemaining reserves a twentieth of the time to live for late timers and a slow clock.
 func lockRemaining(sentAt time.Time, ttl time.Duration) time.Duration {

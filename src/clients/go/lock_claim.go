@@ -14,9 +14,7 @@ import (
 )
 
 const (
-	lockFirstPause = 10 * time.Millisecond
-	// lockPauseMax is also the longest wait between two clock checks: timers stop on a suspended host.
-	lockPauseMax        = 250 * time.Millisecond
+	lockRetryPause      = 250 * time.Millisecond
 	lockFreeAttemptsMax = 3
 	lockTokenDigitsMax  = 18
 	// lockRevisionGapMax is far more than a shard writes during an attempt, and less than a restore skips.
@@ -71,7 +69,7 @@ func (c *lockClaim) freeWithRetries() {
 		if _, err := c.free(context.Background()); !lockMayRetry(err) {
 			return
 		}
-		time.Sleep(lockPauseMax)
+		time.Sleep(lockRetryPause)
 	}
 }
 
@@ -97,37 +95,66 @@ func lockNextToken(last KeyValue, revision uint64) (uint64, error) {
 	}
 	token, err := strconv.ParseUint(string(last.Value), 10, 64)
 	if err != nil || len(last.Value) > lockTokenDigitsMax {
-		return 0, fmt.Errorf("%w: %q does not contain the token of a lock", ErrNotAnInteger, last.Key)
+		const text = "%w: the key %q is reserved for the lock's token, but has another value: rename the lock"
+		return 0, fmt.Errorf(text, ErrNotAnInteger, last.Key)
 	}
 	return max(token, last.ModRevision) - last.ModRevision + revision + 1, nil
 }
 
 // A lockContender tries to acquire a lock. Its user has to call leave.
 type lockContender struct {
+	clerk     *Clerk
 	store     lockStore
 	key       string
 	ttl       time.Duration
+	queue     lockQueue
+	holder    KeyValue   // the lock's key, if the latest attempt has read it
 	unsettled *lockClaim // a claim without a holder, which may be stored now or later
 }
 
 func (c *lockContender) leave() {
+	c.queue.leave()
 	if c.unsettled != nil {
 		go c.unsettled.freeWithRetries()
 	}
 }
 
+// counter also validates the arguments of the lock.
+func (c *lockContender) counter() (string, error) {
+	if c.ttl < time.Second || c.ttl > 24*time.Hour {
+		return "", invalid("the time to live of a lock is %v, but must be 1s to 24h", c.ttl)
+	}
+	return lockCounter(c.key)
+}
+
 func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
+	counter, err := c.counter()
+	if err != nil {
+		return nil, err
+	}
+	c.queue = newLockQueue(c.clerk, counter)
+	var poll pollPause
 	var last error
-	for pause := lockFirstPause; ; pause = min(2*pause, lockPauseMax) {
-		lock, err := c.attempt(ctx)
+	for {
+		lock, err := (*Lock)(nil), ErrLockBusy
+		if c.queue.isTurn(ctx) {
+			lock, err = c.attempt(ctx)
+		}
 		if !lockMayRetry(err) {
-			return lock, err
+			if c.queue.entry == "" {
+				return lock, err
+			}
+			// The deletion of the entry may be the cause.
+			c.queue.leave()
+			continue
 		}
 		// A call that the context has just cut short is no sign of an outage.
 		if last == nil || ctx.Err() == nil || c.unsettled != nil {
 			last = err
 		}
-		sleep(ctx, pause/2+rand.N(pause/2))
+		if err != ErrLockBusy || !c.queue.wait(ctx, c.holder) {
+			poll.wait(ctx)
+		}
 		if ended := ctx.Err(); errors.Is(last, ended) {
 			return nil, last
 		} else if ended != nil {
@@ -147,6 +174,9 @@ func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
+	if c.queue.entry != "" {
+		txn.Then = append(txn.Then, OpDelete(c.queue.entry))
+	}
 	sentAt := time.Now()
 	result, err := c.store.Txn(ctx, txn)
 	switch {
@@ -165,25 +195,28 @@ func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 		c.unsettled = claim
 		return nil, fmt.Errorf("%w: acquiring the lock took longer than its time to live", ErrUnavailable)
 	}
-	return newLock(ctx, claim, c.ttl, sentAt), nil
+	// The claim has deleted the entry.
+	c.queue = lockQueue{}
+	return c.clerk.newLock(ctx, claim, c.ttl, sentAt), nil
 }
 
 // prepare returns a claim with the next token and the Txn that stores it, if the lock is free.
 func (c *lockContender) prepare(ctx context.Context) (*lockClaim, Txn, error) {
-	if c.ttl < time.Second || c.ttl > 24*time.Hour {
-		return nil, Txn{}, invalid("the time to live of a lock is %v, but must be 1s to 24h", c.ttl)
-	}
-	counter, err := lockCounter(c.key)
+	counter, err := c.counter()
 	if err != nil {
 		return nil, Txn{}, err
 	}
-	read, err := c.store.Txn(ctx, Txn{If: []Condition{Absent(c.key)}, Then: []Op{OpGet(counter)}})
+	read, err := c.store.Txn(ctx, Txn{
+		If: []Condition{Absent(c.key)}, Then: []Op{OpGet(counter)}, Else: []Op{OpGet(c.key)},
+	})
 	if err != nil {
 		return nil, Txn{}, err
 	}
 	if !read.Succeeded {
+		c.holder = read.Results[0].KV
 		return nil, Txn{}, ErrLockBusy
 	}
+	c.holder = KeyValue{}
 	last := read.Results[0].KV
 	token, err := lockNextToken(last, read.Revision)
 	if err != nil {

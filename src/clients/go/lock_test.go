@@ -5,8 +5,10 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -62,7 +64,8 @@ func newLockTest(t *testing.T) (lockTest, context.Context) {
 }
 
 func (l lockTest) contender(faults ...lockFault) *lockContender {
-	return &lockContender{store: &lockFaulty{clerk: l.clerk, faults: faults}, key: l.key, ttl: time.Hour}
+	store := &lockFaulty{clerk: l.clerk, faults: faults}
+	return &lockContender{clerk: l.clerk, store: store, key: l.key, ttl: time.Hour}
 }
 
 func (l lockTest) acquire(faults ...lockFault) *Lock {
@@ -81,7 +84,13 @@ func (l lockTest) awaitLoss(lock *Lock, cause error) {
 }
 
 // lockAge lets time pass for a lock, but not for its timers, as on a suspended host.
-func lockAge(lock *Lock, by time.Duration) { lock.renewedAt.Store(new(lock.renewedAt.Load().Add(-by))) }
+func lockAge(lock *Lock, by time.Duration) {
+	lock.renewedAt.Store(new(lock.renewedAt.Load().Add(-by)))
+	clock := &lock.clerk.clock
+	clock.mu.Lock()
+	defer clock.mu.Unlock()
+	clock.wallAt = clock.wallAt.Add(-by)
+}
 
 func TestLockExcludesAndTokensRise(t *testing.T) {
 	l, ctx := newLockTest(t)
@@ -134,6 +143,7 @@ func TestLockKeysAndTokens(t *testing.T) {
 		l.do(OpPut(l.key+"/token", []byte(value)))
 		_, err := l.clerk.Lock(ctx, l.key, time.Hour)
 		wantError(t, err, ErrNotAnInteger)
+		wantText(t, err, `/token" is reserved`)
 	}
 	l.key = "locks/a"
 	for _, last := range []uint64{0, 1e15} {
@@ -258,4 +268,92 @@ func TestLockEndsWithItsClerk(t *testing.T) {
 	wantError(t, <-waiter, ErrClosed)
 	lockAge(lock, time.Hour/2)
 	l.awaitLoss(lock, errLockClosed)
+}
+
+func TestLockIsFreedAfterACancellation(t *testing.T) {
+	l, ctx := newLockTest(t)
+	for delay := time.Duration(0); delay < 8*time.Millisecond; delay += 100 * time.Microsecond {
+		short, cancel := context.WithTimeout(ctx, delay)
+		if lock, err := l.clerk.Lock(short, l.key, time.Hour); err == nil {
+			cancel()
+			wantError(t, lock.Release(short), nil)
+		}
+		cancel()
+		eventually(t, func() bool { return !l.do(OpGet(l.key)).KV.Exists() })
+	}
+
+	// The cancellation hides the answer to the claim.
+	waiting, cancel := context.WithCancel(ctx)
+	contender := l.contender(func(send func() error) error { defer cancel(); return lockLoseAnswer(send) })
+	_, err := contender.wait(waiting)
+	wantError(t, err, context.Canceled)
+	want(t, l.do(OpGet(l.key)).KV.Exists(), true)
+	contender.leave()
+	l.acquire()
+}
+
+func TestLockWarnsOnceOfAnotherTag(t *testing.T) {
+	l, ctx := newLockTest(t)
+	log := &journal{}
+	l.clerk = newClerk(t, Config{Logger: log.logger()}, clusterEndpoint(t))
+	untagged := rand.Text()
+	for key, tagged := range map[string]string{l.key: l.key + "/state", untagged: "{" + untagged + "}"} {
+		for _, txn := range []Txn{{Then: []Op{OpPut("{secret}", nil)}}, {If: []Condition{Absent("secret")}}} {
+			lock, err := l.clerk.Lock(ctx, key, time.Hour)
+			wantError(t, err, nil)
+			_, err = lock.Put(ctx, tagged, nil)
+			wantError(t, err, nil)
+			want(t, strings.Contains(log.take(), "guarded"), false)
+			lock.Txn(ctx, txn)
+			lock.Txn(ctx, txn)
+			text := log.take()
+			want(t, strings.Count(text, `level=WARN msg="a guarded key lacks the tag of its lock"`), 1)
+			want(t, strings.Contains(text, "secret") || strings.Contains(text, key), false)
+			wantError(t, lock.Release(ctx), nil)
+		}
+	}
+}
+
+// A lockStuck counts the calls, and answers none before its context ends.
+type lockStuck struct {
+	lockStore
+	ctx   context.Context
+	calls atomic.Int32
+}
+
+func (s *lockStuck) Txn(context.Context, Txn) (Result, error) {
+	s.calls.Add(1)
+	<-s.ctx.Done()
+	return Result{}, ErrClosed
+}
+
+func TestIdleLocksSleepUntilTheClockSteps(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		// The clock of the Clerk has to stop after its last lock.
+		defer time.Sleep(time.Second)
+		defer cancel()
+		clerk, store := &Clerk{}, &lockStuck{ctx: ctx}
+		var locks []*Lock
+		for range 3 {
+			locks = append(locks, clerk.newLock(ctx, &lockClaim{store: store}, time.Hour, time.Now()))
+		}
+		synctest.Wait()
+		// A lock that wakes now finds its renewal due.
+		for _, lock := range locks {
+			lock.renewedAt.Store(new(time.Now().Add(-time.Hour / 2)))
+		}
+		time.Sleep(time.Minute)
+		want(t, store.calls.Load(), 0)
+
+		lockAge(locks[0], time.Second)
+		time.Sleep(time.Second)
+		want(t, store.calls.Load(), 3)
+		lockAge(locks[0], time.Hour)
+		time.Sleep(time.Second)
+		wantError(t, context.Cause(locks[0].Context()), errLockExpired)
+		wantError(t, context.Cause(locks[1].Context()), nil)
+		time.Sleep(time.Hour / 2)
+		wantError(t, context.Cause(locks[1].Context()), errLockExpired)
+	})
 }

@@ -44,6 +44,7 @@ func TestClusterManual(t *testing.T) {
 	wantError(t, err, nil)
 	clerk := newClerk(t, Config{TLS: config, User: "app", Password: "wrong"}, secure)
 	wantError(t, clerk.Ping(t.Context()), ErrUnauthenticated)
+	checkLockWithDeniedQueue(t, directory, Config{TLS: config, User: "app", Password: "secret"}, secure)
 	config.Certificates = nil
 	awaitText(t, newClerk(t, Config{TLS: config}, secure), "client certificate")
 }

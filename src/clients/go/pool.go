@@ -279,7 +279,7 @@ func (p *pool) dialAll(isWanted func(*target) bool) {
 		isDue := !t.isDialing && time.Now().After(t.dialAfter)
 		if isWanted(t) && isDue && !p.isReady(address) && p.ctx.Err() == nil {
 			t.isDialing, t.dialedAt = true, time.Now()
-			d := dialer{p.config, address, p.home, t.retry.timeouts}
+			d := dialer{config: p.config, address: address, home: p.home, timeouts: t.retry.timeouts}
 			p.dials.Go(func() { p.dial(d, t) })
 		}
 	}

@@ -31,12 +31,15 @@ type shard struct {
 }
 
 // slotOf implements the hash at the top of kv.proto.
-func slotOf(key string) uint32 {
+func slotOf(key string) uint32 { return crc32.ChecksumIEEE([]byte(tagOf(key))) % slots }
+
+// tagOf returns the whole key if it has no tag.
+func tagOf(key string) string {
 	_, rest, _ := strings.Cut(key, "{")
 	if tag, _, isClosed := strings.Cut(rest, "}"); isClosed && tag != "" {
-		key = tag
+		return tag
 	}
-	return crc32.ChecksumIEEE([]byte(key)) % slots
+	return key
 }
 
 func (t *table) shardOf(key string) *shard {

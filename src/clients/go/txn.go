@@ -83,6 +83,11 @@ func (t *Txn) contains(matches func(Op) bool) bool {
 	return slices.ContainsFunc(t.Then, matches) || slices.ContainsFunc(t.Else, matches)
 }
 
+func (t *Txn) hasOnlyTag(tag string) bool {
+	return !t.contains(func(op Op) bool { return tagOf(op.key) != tag }) &&
+		!slices.ContainsFunc(t.If, func(c Condition) bool { return tagOf(c.key) != tag })
+}
+
 func (t *Txn) addRequest(m wire.Message) wire.Message {
 	for _, condition := range t.If {
 		m = m.AddNested(wire.TxnRequest_Conditions, func(m wire.Message) wire.Message {

@@ -1,0 +1,165 @@
+package distribkv
+
+// "The queue" of proto/lock.md.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"regexp"
+	"strconv"
+	"time"
+)
+
+const (
+	lockEntryTTL     = 2 * time.Second
+	lockEntryRenewal = time.Second
+	// lockBypassPause is the time between the attempts of a waiter that is not first.
+	lockBypassPause = 3 * time.Second
+)
+
+var (
+	lockEntryName        = regexp.MustCompile(`^([0-9a-f]{16})-[0-9a-f]{16}$`)
+	errLockQueueUnusable = errors.New("distribkv: the queue of the lock is unusable")
+)
+
+// A lockQueue decides when one waiter makes an attempt. It is only advice: after a failure, the waiter makes
+// an attempt too. With the zero value, the waiter polls.
+type lockQueue struct {
+	clerk     *Clerk
+	prefix    string
+	entry     string   // the waiter's key, which may be stored; empty before it joins
+	ahead     KeyValue // the entry of the previous waiter
+	isFirst   bool
+	wasBusy   bool // an attempt without an entry has failed
+	hasFailed bool // the latest refresh
+	renewAt   time.Time
+	bypassAt  time.Time
+}
+
+func newLockQueue(clerk *Clerk, counter string) lockQueue {
+	return lockQueue{clerk: clerk, prefix: counter + "/queue/", bypassAt: time.Now().Add(lockBypassPause)}
+}
+
+// leave deletes the entry in the background. If that fails, the entry expires.
+func (q *lockQueue) leave() {
+	if q.entry != "" {
+		go q.clerk.Delete(context.Background(), q.entry)
+	}
+	*q = lockQueue{}
+}
+
+// isTurn updates the waiter's position, and reports whether it should make an attempt now.
+func (q *lockQueue) isTurn(ctx context.Context) bool {
+	if q.clerk == nil {
+		return true
+	}
+	err := q.refresh(ctx)
+	if q.hasFailed = err != nil; q.hasFailed && !lockMayRetry(err) {
+		q.leave()
+		return true
+	}
+	if !q.hasFailed && q.ahead.Exists() && time.Now().Before(q.bypassAt) {
+		return false
+	}
+	q.bypassAt = time.Now().Add(lockBypassPause)
+	return true
+}
+
+func (q *lockQueue) refresh(ctx context.Context) error {
+	if q.clerk.waits.isUnserved() {
+		return errLockQueueUnusable
+	}
+	// A node may throttle scans, which must not block the lock.
+	ctx, cancel := context.WithTimeout(ctx, lockEntryTTL)
+	defer cancel()
+	if q.entry == "" {
+		return q.join(ctx)
+	}
+	if !time.Now().Before(q.renewAt) {
+		if err := q.renew(ctx); err != nil {
+			return err
+		}
+	} else if q.isFirst {
+		return nil
+	}
+	return q.findAhead(ctx)
+}
+
+// join puts an entry behind all others, unless the lock may be free and has no waiter.
+func (q *lockQueue) join(ctx context.Context) error {
+	last, place, err := q.scan(ctx, q.prefix)
+	switch {
+	case err != nil:
+		return err
+	case !last.Exists() && !q.wasBusy:
+		return nil
+	case !last.Exists():
+		place = math.MaxUint64
+	case place == 0:
+		return errLockQueueUnusable
+	default:
+		place--
+	}
+	q.entry = fmt.Sprintf("%s%016x-%016x", q.prefix, place, rand.Uint64())
+	q.renewAt = time.Now().Add(lockEntryRenewal)
+	if _, err := q.clerk.Put(ctx, q.entry, nil, WithTTL(lockEntryTTL)); err != nil {
+		return err
+	}
+	return q.findAhead(ctx)
+}
+
+func (q *lockQueue) renew(ctx context.Context) error {
+	q.renewAt = time.Now().Add(lockEntryRenewal)
+	exists, err := q.clerk.SetTTL(ctx, q.entry, lockEntryTTL)
+	if err == nil && !exists {
+		_, err = q.clerk.Put(ctx, q.entry, nil, WithTTL(lockEntryTTL))
+	}
+	return err
+}
+
+func (q *lockQueue) findAhead(ctx context.Context) (err error) {
+	q.ahead, _, err = q.scan(ctx, successor(q.entry))
+	q.isFirst = err == nil && !q.ahead.Exists()
+	return err
+}
+
+// scan returns the first entry from start on, if there is one.
+func (q *lockQueue) scan(ctx context.Context, start string) (entry KeyValue, place uint64, err error) {
+	for kv, err := range q.clerk.Scan(ctx, start, prefixEnd(q.prefix), Limit(1)) {
+		if err != nil {
+			return KeyValue{}, 0, err
+		}
+		name := lockEntryName.FindStringSubmatch(kv.Key[len(q.prefix):])
+		if name == nil {
+			return KeyValue{}, 0, errLockQueueUnusable
+		}
+		place, err = strconv.ParseUint(name[1], 16, 64)
+		return kv, place, err
+	}
+	return KeyValue{}, 0, nil
+}
+
+// wait follows a busy lock. It ends at a change that may give the waiter its turn, or at the next renewal.
+// holder is the lock's key as the latest attempt has read it. It returns false if the caller has to pause.
+func (q *lockQueue) wait(ctx context.Context, holder KeyValue) bool {
+	if q.clerk == nil || q.hasFailed {
+		return false
+	}
+	awaited := q.ahead
+	if q.isFirst {
+		awaited = holder
+	}
+	// Without an entry the waiter joins next. Without a holder, a competing claim has won and may have ended.
+	if q.wasBusy = true; !awaited.Exists() {
+		return true
+	}
+	ctx, cancel := context.WithDeadline(ctx, q.renewAt)
+	defer cancel()
+	if _, err := q.clerk.WaitForChange(ctx, awaited.Key, awaited); err != nil && ctx.Err() == nil {
+		q.leave()
+	}
+	return true
+}

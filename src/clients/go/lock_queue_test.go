@@ -1,0 +1,187 @@
+package distribkv
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func (l lockTest) prefix() string { return l.key + "/token/queue/" }
+
+// entries returns the keys of the queue, from the last waiter to the first.
+func (l lockTest) entries() []string { return keysOf(l.T, l.clerk.ScanPrefix(l.Context(), l.prefix())) }
+
+func (l lockTest) awaitEntries(count int) (entries []string) {
+	l.Helper()
+	eventually(l.T, func() bool { entries = l.entries(); return len(entries) == count })
+	return entries
+}
+
+// startWaiter appends a mark to the log of the lock when it holds it.
+func (l lockTest) startWaiter(ctx context.Context, mark string) <-chan error {
+	return async(func() error {
+		lock, err := l.clerk.Lock(ctx, l.key, time.Hour)
+		if err != nil {
+			return err
+		}
+		_, err = lock.Txn(ctx, Txn{Then: []Op{OpAppend(l.key+"/log", []byte(mark))}})
+		return errors.Join(err, lock.Release(ctx))
+	})
+}
+
+func TestLockHolderThatReturnsStarvesNoWaiter(t *testing.T) {
+	l, ctx := newLockTest(t)
+	lock := l.acquire()
+	var waiters []<-chan error
+	for range 8 {
+		waiters = append(waiters, l.startWaiter(ctx, "x"))
+	}
+	// A waiter that arrives late, or whose entry expires on a busy host, may need a further round.
+	for range 3 {
+		time.Sleep(time.Second)
+		wantError(t, lock.Release(ctx), nil)
+		lock = l.acquire()
+	}
+	want(t, string(l.do(OpGet(l.key+"/log")).KV.Value), "xxxxxxxx")
+	for _, waiter := range waiters {
+		wantError(t, <-waiter, nil)
+	}
+}
+
+// queueOf returns the queue of a waiter that has found the lock busy, and makes no attempt out of turn.
+func (l lockTest) queueOf() *lockQueue {
+	q := newLockQueue(l.clerk, l.key+"/token")
+	q.wasBusy, q.bypassAt = true, time.Now().Add(time.Hour)
+	return &q
+}
+
+func TestLockQueueGivesTurnsInTheOrderOfArrival(t *testing.T) {
+	l, ctx := newLockTest(t)
+	var queues []*lockQueue
+	for i := range 4 {
+		q := l.queueOf()
+		want(t, q.isTurn(ctx), i == 0)
+		want(t, strings.HasPrefix(q.entry, fmt.Sprintf("%sfffffffffffffff%x-", l.prefix(), 15-i)), true)
+		l.do(OpRemoveTTL(q.entry))
+		q.renewAt = time.Now().Add(time.Hour)
+		queues = append(queues, q)
+	}
+	for len(queues) > 1 {
+		for i, q := range slices.Backward(queues[1:]) {
+			want(t, q.isTurn(ctx), false)
+			want(t, q.ahead.Key, queues[i].entry)
+		}
+		queues[0].leave()
+		queues = queues[1:]
+		want(t, queues[0].wait(ctx, KeyValue{}) && queues[0].isTurn(ctx), true)
+	}
+
+	// The first waiter does not scan before its next renewal, so it overlooks this entry.
+	l.do(OpPut(l.prefix()+"ffffffffffffffff-0000000000000000", nil))
+	first := queues[0]
+	first.bypassAt = time.Now().Add(time.Hour)
+	want(t, first.isTurn(ctx), true)
+	first.renewAt, first.bypassAt = time.Now(), time.Now().Add(time.Hour)
+	want(t, first.isTurn(ctx), false)
+}
+
+func TestLockEntryIsRestoredAndEndsWithItsWait(t *testing.T) {
+	l, ctx := newLockTest(t)
+	lock := l.acquire()
+	want(t, l.entries(), nil)
+	short, cancel := context.WithCancel(ctx)
+	quitter := l.startWaiter(short, "a")
+	entries := l.awaitEntries(1)
+	l.do(OpDelete(entries[0]))
+	want(t, l.awaitEntries(1), entries)
+
+	// Only a deletion ends a permanent entry, unless a renewal comes first.
+	waiter := l.startWaiter(ctx, "b")
+	l.awaitEntries(2)
+	l.do(OpRemoveTTL(entries[0]))
+	cancel()
+	wantError(t, <-quitter, ErrLockBusy)
+	l.awaitEntries(1)
+	wantError(t, lock.Release(ctx), nil)
+	wantError(t, <-waiter, nil)
+	want(t, l.entries(), nil)
+}
+
+func TestLockIsNotBlockedByAnyKeyInItsQueue(t *testing.T) {
+	const dead, last = "ffffffffffffffff-0000000000000000", "0000000000000000-0000000000000000"
+	for _, name := range []string{dead, last, "other"} {
+		t.Run(name, func(t *testing.T) {
+			l, ctx := newLockTest(t)
+			l.do(OpPut(l.prefix()+name, []byte("permanent")))
+			q := l.queueOf()
+			want(t, q.isTurn(ctx), name != dead)
+			want(t, q.entry != "", name == dead)
+			q.leave()
+			lock, err := l.clerk.TryLock(ctx, l.key, time.Hour)
+			wantError(t, err, nil)
+			wantError(t, lock.Release(ctx), nil)
+			l.acquire()
+			want(t, l.awaitEntries(1), []string{l.prefix() + name})
+		})
+	}
+}
+
+func TestLockLeavesTheQueueAfterARefusedClaim(t *testing.T) {
+	l, ctx := newLockTest(t)
+	lock := l.acquire()
+	contender := l.contender(func(func() error) error { return ErrPermissionDenied })
+	waiter := async(func() error { _, err := contender.wait(ctx); return err })
+	l.awaitEntries(1)
+	wantError(t, lock.Release(ctx), nil)
+	wantError(t, <-waiter, nil)
+	l.awaitEntries(0)
+}
+
+func TestLockPollsIfTheClusterLacksWaits(t *testing.T) {
+	l, ctx := newLockTest(t)
+	lock := l.acquire()
+	waiter := l.startWaiter(ctx, "x")
+	l.awaitEntries(1)
+	l.clerk.waits.unservedAt.Store(new(time.Now().Add(time.Hour)))
+	l.awaitEntries(0)
+	wantError(t, lock.Release(ctx), nil)
+	wantError(t, <-waiter, nil)
+}
+
+func TestLockPollsIfItsEntryIsRefused(t *testing.T) {
+	l, ctx := newLockTest(t)
+	// The counter is the longest possible key.
+	l.key += strings.Repeat("k", keyBytesMax-len(l.key+"/token"))
+	lock := l.acquire()
+	waiter := l.startWaiter(ctx, "x")
+	time.Sleep(100 * time.Millisecond)
+	wantError(t, lock.Release(ctx), nil)
+	wantError(t, <-waiter, nil)
+}
+
+// checkLockWithDeniedQueue uses the cluster of the manual, in which the user may use the keys below orders/.
+func checkLockWithDeniedQueue(t *testing.T, directory string, config Config, endpoint string) {
+	t.Setenv("KVCTL_CACERT", "data/tls/ca.crt")
+	t.Setenv("KVCTL_CERT", "data/tls/client.crt")
+	t.Setenv("KVCTL_KEY", "data/tls/client.key")
+	for _, key := range []string{"{denied}", "{denied}/token", "{denied}/log"} {
+		runConsole(t, directory, "$ kvctl role grant-permission orders readwrite "+key+"\nOK\n")
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	l := lockTest{T: t, clerk: newClerk(t, config, endpoint)}
+	for _, l.key = range []string{"orders/{allowed}", "{denied}"} {
+		lock := l.acquire()
+		change := startWait(ctx, l.clerk, l.key+"/log", KeyValue{})
+		waiter := l.startWaiter(ctx, "x")
+		time.Sleep(100 * time.Millisecond)
+		wantError(t, lock.Release(ctx), nil)
+		wantError(t, <-waiter, nil)
+		wantChange(t, change, "x")
+	}
+	wantError(t, (<-startWait(ctx, l.clerk, "invoices/count", KeyValue{})).err, ErrPermissionDenied)
+}
