@@ -18,11 +18,14 @@ type stopwatch struct {
 func (w *stopwatch) time(call func() error) error {
 	start := time.Now()
 	err := call()
-	latency := time.Since(start)
+	w.add(time.Since(start))
+	return err
+}
+
+func (w *stopwatch) add(latency time.Duration) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	w.latencies = append(w.latencies, latency)
-	return err
 }
 
 func (w *stopwatch) sample() sample {

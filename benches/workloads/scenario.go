@@ -122,6 +122,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("clerks", clerkScenarios)
 	add("fleets", fleetScenarios)
 	add("checkouts", checkoutScenarios("plain", false), checkoutScenarios("secure", true))
+	add("waits", waitScenarios)
 	add("expiry", expiryScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
