@@ -132,7 +132,7 @@ func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.queue = newLockQueue(c.clerk, counter)
+	c.queue = newLockQueue(c.clerk, c.key, counter)
 	var poll pollPause
 	var last error
 	for {

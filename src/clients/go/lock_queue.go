@@ -16,8 +16,10 @@ import (
 const (
 	lockEntryTTL     = 2 * time.Second
 	lockEntryRenewal = time.Second
-	// lockBypassPause is the time between the attempts of a waiter that is not first.
-	lockBypassPause = 3 * time.Second
+	// lockLookPause is the time between two looks at the lock, for a waiter that is not first.
+	lockLookPause = 3 * time.Second
+	// lockPollingTime is the time for which a waiter polls after it has left the queue.
+	lockPollingTime = 10 * time.Second
 )
 
 var (
@@ -26,34 +28,42 @@ var (
 )
 
 // A lockQueue decides when one waiter makes an attempt. It is only advice: after a failure, the waiter makes
-// an attempt too. With the zero value, the waiter polls.
+// an attempt too. The zero value serves a single attempt.
 type lockQueue struct {
 	clerk     *Clerk
-	prefix    string
+	key       string
+	counter   string
 	entry     string   // the waiter's key, which may be stored; empty before it joins
 	ahead     KeyValue // the entry of the previous waiter
 	isFirst   bool
 	wasBusy   bool // an attempt without an entry has failed
 	hasFailed bool // the latest refresh
 	renewAt   time.Time
-	bypassAt  time.Time
+	lookAt    time.Time
+	freeAt    *uint64   // the counter's mod revision, if the latest look has found the lock free
+	joinAt    time.Time // the waiter polls until then
 }
 
-func newLockQueue(clerk *Clerk, counter string) lockQueue {
-	return lockQueue{clerk: clerk, prefix: counter + "/queue/", bypassAt: time.Now().Add(lockBypassPause)}
+func newLockQueue(clerk *Clerk, key, counter string) lockQueue {
+	return lockQueue{clerk: clerk, key: key, counter: counter, lookAt: time.Now().Add(lockLookPause)}
 }
+
+func (q *lockQueue) prefix() string { return q.counter + "/queue/" }
+
+func (q *lockQueue) polls() bool { return time.Now().Before(q.joinAt) }
 
 // leave deletes the entry in the background. If that fails, the entry expires.
 func (q *lockQueue) leave() {
 	if q.entry != "" {
 		go q.clerk.Delete(context.Background(), q.entry)
 	}
-	*q = lockQueue{}
+	*q = newLockQueue(q.clerk, q.key, q.counter)
+	q.joinAt = time.Now().Add(lockPollingTime)
 }
 
 // isTurn updates the waiter's position, and reports whether it should make an attempt now.
 func (q *lockQueue) isTurn(ctx context.Context) bool {
-	if q.clerk == nil {
+	if q.polls() {
 		return true
 	}
 	err := q.refresh(ctx)
@@ -61,11 +71,25 @@ func (q *lockQueue) isTurn(ctx context.Context) bool {
 		q.leave()
 		return true
 	}
-	if !q.hasFailed && q.ahead.Exists() && time.Now().Before(q.bypassAt) {
+	return q.hasFailed || !q.ahead.Exists() || q.findsLockUnused(ctx)
+}
+
+// findsLockUnused looks at the lock if that is due, and reports whether it has been free since the last look.
+func (q *lockQueue) findsLockUnused(ctx context.Context) bool {
+	if time.Now().Before(q.lookAt) {
 		return false
 	}
-	q.bypassAt = time.Now().Add(lockBypassPause)
-	return true
+	ctx, cancel := context.WithTimeout(ctx, lockEntryRenewal)
+	defer cancel()
+	read, err := q.clerk.Txn(ctx, Txn{If: []Condition{Absent(q.key)}, Then: []Op{OpGet(q.counter)}})
+	before := q.freeAt
+	q.freeAt, q.lookAt = nil, time.Now().Add(lockLookPause)
+	if err != nil || !read.Succeeded {
+		// The attempt reports a lasting error.
+		return err != nil && !lockMayRetry(err)
+	}
+	q.freeAt = &read.Results[0].KV.ModRevision
+	return before != nil && *before == *q.freeAt
 }
 
 func (q *lockQueue) refresh(ctx context.Context) error {
@@ -90,7 +114,7 @@ func (q *lockQueue) refresh(ctx context.Context) error {
 
 // join puts an entry behind all others, unless the lock may be free and has no waiter.
 func (q *lockQueue) join(ctx context.Context) error {
-	last, place, err := q.scan(ctx, q.prefix)
+	last, place, err := q.scan(ctx, q.prefix())
 	switch {
 	case err != nil:
 		return err
@@ -103,7 +127,7 @@ func (q *lockQueue) join(ctx context.Context) error {
 	default:
 		place--
 	}
-	q.entry = fmt.Sprintf("%s%016x-%016x", q.prefix, place, rand.Uint64())
+	q.entry = fmt.Sprintf("%s%016x-%016x", q.prefix(), place, rand.Uint64())
 	q.renewAt = time.Now().Add(lockEntryRenewal)
 	if _, err := q.clerk.Put(ctx, q.entry, nil, WithTTL(lockEntryTTL)); err != nil {
 		return err
@@ -128,11 +152,11 @@ func (q *lockQueue) findAhead(ctx context.Context) (err error) {
 
 // scan returns the first entry from start on, if there is one.
 func (q *lockQueue) scan(ctx context.Context, start string) (entry KeyValue, place uint64, err error) {
-	for kv, err := range q.clerk.Scan(ctx, start, prefixEnd(q.prefix), Limit(1)) {
+	for kv, err := range q.clerk.Scan(ctx, start, prefixEnd(q.prefix()), Limit(1)) {
 		if err != nil {
 			return KeyValue{}, 0, err
 		}
-		name := lockEntryName.FindStringSubmatch(kv.Key[len(q.prefix):])
+		name := lockEntryName.FindStringSubmatch(kv.Key[len(q.prefix()):])
 		if name == nil {
 			return KeyValue{}, 0, errLockQueueUnusable
 		}
@@ -145,7 +169,7 @@ func (q *lockQueue) scan(ctx context.Context, start string) (entry KeyValue, pla
 // wait follows a busy lock. It ends at a change that may give the waiter its turn, or at the next renewal.
 // holder is the lock's key as the latest attempt has read it. It returns false if the caller has to pause.
 func (q *lockQueue) wait(ctx context.Context, holder KeyValue) bool {
-	if q.clerk == nil || q.hasFailed {
+	if q.polls() || q.hasFailed {
 		return false
 	}
 	awaited := q.ahead

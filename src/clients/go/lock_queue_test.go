@@ -54,8 +54,8 @@ func TestLockHolderThatReturnsStarvesNoWaiter(t *testing.T) {
 
 // queueOf returns the queue of a waiter that has found the lock busy, and makes no attempt out of turn.
 func (l lockTest) queueOf() *lockQueue {
-	q := newLockQueue(l.clerk, l.key+"/token")
-	q.wasBusy, q.bypassAt = true, time.Now().Add(time.Hour)
+	q := newLockQueue(l.clerk, l.key, l.key+"/token")
+	q.wasBusy, q.lookAt = true, time.Now().Add(time.Hour)
 	return &q
 }
 
@@ -83,9 +83,9 @@ func TestLockQueueGivesTurnsInTheOrderOfArrival(t *testing.T) {
 	// The first waiter does not scan before its next renewal, so it overlooks this entry.
 	l.do(OpPut(l.prefix()+"ffffffffffffffff-0000000000000000", nil))
 	first := queues[0]
-	first.bypassAt = time.Now().Add(time.Hour)
+	first.lookAt = time.Now().Add(time.Hour)
 	want(t, first.isTurn(ctx), true)
-	first.renewAt, first.bypassAt = time.Now(), time.Now().Add(time.Hour)
+	first.renewAt, first.lookAt = time.Now(), time.Now().Add(time.Hour)
 	want(t, first.isTurn(ctx), false)
 }
 
@@ -128,6 +128,26 @@ func TestLockIsNotBlockedByAnyKeyInItsQueue(t *testing.T) {
 			want(t, l.awaitEntries(1), []string{l.prefix() + name})
 		})
 	}
+}
+
+func TestLockWaiterPassesOthersOnlyIfTheLockIsUnused(t *testing.T) {
+	l, ctx := newLockTest(t)
+	l.do(OpPut(l.prefix()+"ffffffffffffffff-0000000000000000", nil))
+	q := l.queueOf()
+	look := func() bool { q.lookAt = time.Time{}; return q.isTurn(ctx) }
+	want(t, look(), false)
+	l.do(OpPut(l.key+"/token", []byte("1")))
+	want(t, look(), false)
+	want(t, look(), true)
+}
+
+func TestLockWaiterReturnsToTheQueue(t *testing.T) {
+	l, ctx := newLockTest(t)
+	q := l.queueOf()
+	q.leave()
+	want(t, q.isTurn(ctx) && !q.wait(ctx, KeyValue{}), true)
+	q.joinAt = time.Now()
+	want(t, q.wait(ctx, KeyValue{}) && q.isTurn(ctx) && q.entry != "", true)
 }
 
 func TestLockLeavesTheQueueAfterARefusedClaim(t *testing.T) {
