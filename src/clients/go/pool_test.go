@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -36,6 +37,34 @@ func tcpProxy(t *testing.T, backend string, pace func(connection int)) string {
 				go forward(number, client, server)
 				go forward(number, server, client)
 			}
+		}
+	}()
+	return listener.Addr().String()
+}
+
+// delayingProxy forwards one connection. Unlike the pauses of tcpProxy, its delays overlap as on a real link.
+func delayingProxy(t *testing.T, backend string, delay time.Duration) string {
+	listener := listen(t)
+	forward := func(to, from net.Conn) {
+		writes := make(chan func(), 1024)
+		go func() {
+			defer close(writes)
+			io.Copy(writerFunc(func(data []byte) (int, error) {
+				due, kept := time.After(delay), slices.Clone(data)
+				writes <- func() { <-due; to.Write(kept) }
+				return len(data), nil
+			}), from)
+		}()
+		for write := range writes {
+			write()
+		}
+		to.Close()
+	}
+	go func() {
+		client, acceptErr := listener.Accept()
+		if server, err := net.Dial("tcp", backend); err == nil && acceptErr == nil {
+			go forward(client, server)
+			forward(server, client)
 		}
 	}()
 	return listener.Addr().String()

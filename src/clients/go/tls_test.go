@@ -135,7 +135,7 @@ func TestErrorNamesTheMissingClientCertificate(t *testing.T) {
 func TestHandshakesMayOutlastAnAttempt(t *testing.T) {
 	const roundTrip = 750 * time.Millisecond
 	f := newSecureFake(t)
-	address := tcpProxy(t, f.address, func(int) { time.Sleep(roundTrip / 2) })
+	address := delayingProxy(t, f.address, roundTrip/2)
 	config := &Config{TLS: f.load(t), AttemptTimeout: 2 * time.Second}
 	conn, failed := dialer{config: config, address: address}.connect(t.Context(), address)
 	want(t, failed, nil)
