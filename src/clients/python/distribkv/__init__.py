@@ -10,6 +10,7 @@
     _asyncio  -> _asyncio_driver  -> the rules -> grpc.aio
 
 The rules are `_router -> _lanes -> _cluster -> _connection`. They do their I/O only through `_network`.
+`_waits` adds the waits for a change, which have their own connections.
 """
 
 import pkgutil

@@ -17,6 +17,7 @@ from ._operations import Call
 from ._options import Options
 from ._router import Router
 from ._status import NOT_BEGUN, ended, judge, malformed
+from ._timer import LoopTimer
 
 T = TypeVar("T")
 
@@ -107,6 +108,7 @@ class AsyncNetwork:
 class AsyncDriver:
     def __init__(self, options: Options) -> None:
         self.options = options
+        self.timer = LoopTimer()
         self._router = Router(options, AsyncNetwork(), makes_offers=False)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
@@ -138,6 +140,9 @@ class AsyncDriver:
         return future
 
     async def close(self) -> None:
+        if self.timer.checks:
+            # If all tasks were cancelled together, the other ones release their locks first.
+            await asyncio.sleep(0)
         self._router.is_closed = True
         # After a fork, the sessions are the parent's.
         if self._loop and not self._loop.is_closed() and os.getpid() == self._pid:

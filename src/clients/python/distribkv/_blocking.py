@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ from ._types import (
     TxnOperation,
     TxnResult,
 )
+from ._waits import UNKNOWN, state_of
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -135,6 +137,23 @@ class Clerk:
     ) -> TxnResult:
         """Atomically applies `then` if all conditions hold, or else `otherwise`, within one shard."""
         return self._driver.call(ops.txn(list(when), list(then), list(otherwise)), timeout)
+
+    def wait_for_change(
+        self, key: Data, known: KeyValue | None, *, timeout: float | None = None
+    ) -> KeyValue | None:
+        """Returns the key, or None, as soon as its mod revision or its value differs from `known`.
+
+        It continues during an outage. At `timeout` it returns the unchanged state, or raises the last error.
+        """
+        return self._driver.wait_for_change(ops.to_bytes(key), state_of(known), ops.seconds_of(timeout))
+
+    def states(self, key: Data) -> Iterator[KeyValue | None]:
+        """Yields the current state of the key, and then each one that differs. It may skip states."""
+        key, known = ops.to_bytes(key), UNKNOWN
+        while True:
+            found = self._driver.wait_for_change(key, known, math.inf)
+            known = state_of(found)
+            yield found
 
     def get_many(
         self, keys: Iterable[Data], *, stale: bool = False, timeout: float | None = None

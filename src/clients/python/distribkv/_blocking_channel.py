@@ -18,16 +18,11 @@ from ._grpcio import UnaryCall, plugin_lock
 from ._native import RLock, thread_id
 from ._network import Metadata, Target, look_up
 from ._offer import Report
-from ._public_channel import POLL_PAUSE, PublicChannel
+from ._public_channel import POLL_PAUSE, PublicChannel, complete
 from ._status import AttemptError, ended
 from ._threads import Threads
 
 T = TypeVar("T")
-
-
-def complete(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
 
 
 class BlockingChannel(PublicChannel):
@@ -71,19 +66,16 @@ class BlockingChannel(PublicChannel):
             self._is_polling = True
             end.get_loop().call_soon(self._start_polling)
         if is_download:
-            timer = end.get_loop().call_later(timeout, self._require_headers, call)
+            timer = end.get_loop().call_later(timeout, self._unless_forking, call.require_headers)
             end.add_done_callback(lambda _: timer.cancel())
-        await end
-        return self._parse(method, call.answer)
-
-    def _require_headers(self, call: UnaryCall) -> None:
-        thread = thread_id()
+        self.has_waits |= method is wire.WAIT
         try:
-            # A fork cancels the call itself.
-            if self._process.try_enter(thread, None):
-                call.require_headers()
-        finally:
-            self._process.users.pop(thread, None)
+            await end
+        except asyncio.CancelledError:
+            if method is wire.WAIT:
+                self._unless_forking(call.cancel)
+            raise
+        return self._parse(method, call.answer)
 
     def _start_polling(self, _previous: object = None) -> None:
         self._is_polling = self._ended < self._started

@@ -26,6 +26,9 @@ from ._options import Options
 from ._router import CLOSED, Router
 from ._status import operation_error
 from ._threads import GeventReply, Reply, Threads
+from ._timer import ThreadTimer
+from ._types import KeyValue
+from ._waits import State
 from ._wire import pb
 
 T = TypeVar("T")
@@ -48,7 +51,7 @@ class Runtime:
         self._process = process
         # The call that each thread is sending itself.
         self._sending: dict[int, tuple[Offer, Call[Any]]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[Reply[Any], asyncio.Task[None]] = {}
 
     def call(self, router: Router, call: Call[T], timeout: float) -> T:
         now, thread = monotonic(), thread_id()
@@ -116,9 +119,12 @@ class Runtime:
             except Exception as error:  # noqa: BLE001
                 reply.set_exception(error)
 
-        task = asyncio.create_task(run())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._tasks[reply] = asyncio.create_task(run())
+        task.add_done_callback(lambda _: self._tasks.pop(reply))
+
+    def cancel(self, reply: Reply[Any]) -> None:
+        if task := self._tasks.get(reply):
+            task.cancel()
 
 
 # It keeps the runtimes of the ancestors, whose destructors would close their connections.
@@ -129,6 +135,7 @@ class BlockingDriver:
     def __init__(self, options: Options) -> None:
         self.options = options
         self.is_closed = False
+        self.timer = ThreadTimer()
 
     def _enter(self) -> tuple[Runtime, Router]:
         if sys.is_finalizing():
@@ -163,6 +170,21 @@ class BlockingDriver:
         runtime, router = self._enter()
         reply: Reply[T] = new_reply()
         return runtime.wait(reply, partial(runtime.start, partial(work, router), reply))
+
+    def wait_for_change(self, key: bytes, known: State, seconds: float) -> KeyValue | None:
+        runtime, router = self._enter()
+        reply: Reply[KeyValue | None] = new_reply()
+        work = partial(router.waits.wait_for_change, key, known, seconds)
+        cancel = partial(runtime.cancel, reply)
+        try:
+            return runtime.wait(reply, partial(runtime.start, work, reply))
+        except BaseException:
+            runtime.threads.post(cancel)
+            raise
+
+    def is_wait_unimplemented(self) -> bool:
+        _, router = self._enter()
+        return router.waits.is_unimplemented()
 
 
 def close(drivers: list[BlockingDriver], *, wait: bool) -> None:

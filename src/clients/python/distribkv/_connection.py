@@ -96,7 +96,7 @@ class Connection:
 
     async def probe(self, timeout: float) -> None:
         """Raises `AttemptError` unless the same cluster still answers."""
-        response = await self._send(wire.IDENTIFY, b"", timeout, ())
+        response = await self.send(wire.IDENTIFY, b"", timeout, ())
         if Identity(response.cluster_id, response.instance) != self.identity:
             raise ended(self.address)
 
@@ -109,7 +109,7 @@ class Connection:
         """
         metadata = await self._valid_metadata(timeout, used)
         try:
-            return await self._send(method, request, timeout, metadata)
+            return await self.send(method, request, timeout, metadata)
         except AttemptError as failure:
             # If access control was turned on after the login, the node has used the certificate's user.
             lacks_token = failure.code == StatusCode.PERMISSION_DENIED and metadata == self._anonymous
@@ -118,7 +118,7 @@ class Connection:
                 raise
         if self.metadata == metadata:
             self.metadata = None
-        return await self._send(method, request, timeout, await self._valid_metadata(timeout, used))
+        return await self.send(method, request, timeout, await self._valid_metadata(timeout, used))
 
     async def _valid_metadata(self, timeout: float, used: Credential | None) -> Metadata:
         if self.metadata is None:
@@ -139,7 +139,7 @@ class Connection:
         except Exception as error:
             raise AttemptError(f"cannot get the password: {error!r}", UnauthenticatedError) from error
         try:
-            return (await self._send(wire.AUTHENTICATE, request, timeout, self._anonymous)).token
+            return (await self.send(wire.AUTHENTICATE, request, timeout, self._anonymous)).token
         except AttemptError as failure:
             # The errors of this etcd method have no trailer. The caller's own request was not sent.
             failure.is_lost = False
@@ -153,7 +153,8 @@ class Connection:
                     failure.error = UnauthenticatedError
             raise
 
-    async def _send(self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
+    async def send(self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
+        """Makes one attempt without a login."""
         if self._is_retired or (self.is_suspect and method != wire.IDENTIFY):
             raise ended(self.address)
         self._calls += 1

@@ -16,7 +16,7 @@ from ._clock import monotonic
 from ._errors import ForkedError
 from ._native import Local, sleep, thread_id
 
-# A fork cancels the attempts that have not ended after this time. Their lanes repeat them.
+# A fork cancels waits at once, and other attempts after this time. The Clerk repeats both.
 CANCEL_DELAY = 0.5
 DRAIN_TIME_MAX = 10.0
 # Another gRPC client of the program keeps grpcio running, so a fork waits at most this long after a close.
@@ -30,6 +30,8 @@ _thread = Local()
 
 
 class Channel(Protocol):
+    has_waits: bool
+
     def try_close(self) -> bool: ...
 
     def forget_calls(self) -> None: ...
@@ -120,7 +122,7 @@ class Process:
             if waited > DRAIN_TIME_MAX or users.keys() == {thread_id()}:
                 return
             for channel in users.values():
-                if channel and waited > CANCEL_DELAY:
+                if channel and (waited > CANCEL_DELAY or channel.has_waits):
                     channel.try_close()
             sleep(POLL_PAUSE)
         for channel in self.channels.copy():

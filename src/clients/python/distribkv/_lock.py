@@ -2,101 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
-import threading
-import time
-from collections.abc import Coroutine, Iterable
-from contextlib import suppress
-from typing import TYPE_CHECKING, ClassVar, TypeVar, cast
+import weakref
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, cast
 
 from ._asyncio import AsyncClerk
 from ._blocking import Clerk
-from ._lock_protocol import Contender, Holder, Work
+from ._lock_driver import TaskDriver, ThreadDriver, finish
+from ._lock_protocol import Contender, Holder
 from ._types import Condition, Data, Duration, Put, PutResult, TxnOperation, TxnResult
 
 if TYPE_CHECKING:
     from typing_extensions import Self
-
-T = TypeVar("T")
-
-
-def finish(coroutine: Coroutine[object, None, T]) -> T:
-    """Runs a coroutine of a `ThreadDriver`. That blocks instead of suspending, so it needs no event loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        return cast(T, stop.value)
-    raise AssertionError("a blocking lock has suspended")
-
-
-class ThreadDriver:
-    def __init__(self, clerk: Clerk) -> None:
-        self._clerk = clerk
-        # Locked until `wake`. `threading.Event.set` could deadlock in a signal handler.
-        self._gate = threading.Lock()
-        self._gate.acquire()
-
-    async def txn(
-        self, when: list[Condition], then: list[TxnOperation], otherwise: list[TxnOperation]
-    ) -> TxnResult:
-        return self._clerk.txn(when, then, otherwise)
-
-    async def set_ttl(self, key: bytes, ttl: float, mod_revision: int) -> bool:
-        return self._clerk.set_ttl(key, ttl, if_mod_revision=mod_revision)
-
-    async def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251
-
-    async def wait(self, seconds: float) -> None:
-        if self._gate.acquire(timeout=seconds):
-            self.wake()
-
-    def wake(self) -> None:
-        with suppress(RuntimeError):
-            self._gate.release()
-
-    def spawn(self, work: Work) -> None:
-        threading.Thread(target=lambda: finish(work()), name="distribkv-lock", daemon=True).start()
-
-
-class TaskDriver:
-    # An event loop has only weak references to its tasks.
-    _running: ClassVar[set[asyncio.Task[None]]] = set()
-
-    def __init__(self, clerk: AsyncClerk) -> None:
-        self._clerk = clerk
-        self._woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def txn(
-        self, when: list[Condition], then: list[TxnOperation], otherwise: list[TxnOperation]
-    ) -> TxnResult:
-        return await self._clerk.txn(when, then, otherwise)
-
-    async def set_ttl(self, key: bytes, ttl: float, mod_revision: int) -> bool:
-        return await self._clerk.set_ttl(key, ttl, if_mod_revision=mod_revision)
-
-    async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-    async def wait(self, seconds: float) -> None:
-        await asyncio.wait([self._woken], timeout=seconds)
-
-    def wake(self) -> None:
-        # Any thread may read `held`, also after the loop was closed.
-        with suppress(RuntimeError):
-            if not self._woken.done():
-                self._woken.get_loop().call_soon_threadsafe(self._woken.cancel)
-
-    def spawn(self, work: Work) -> None:
-        task = asyncio.get_running_loop().create_task(work(), name="distribkv-lock")
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
 
 
 class BaseLock:
     def __init__(self, holder: Holder) -> None:
         """Private: call `acquire`."""
         self._holder = holder
+        self._reference = weakref.ref(self)
 
     @property
     def token(self) -> int:
@@ -115,29 +39,43 @@ class BaseLock:
 
 
 class Lock(BaseLock):
-    """An acquired lock. A thread renews it until it is released or lost, even if this object is dropped.
+    """An acquired lock. The Clerk renews it until it is released or lost.
 
         with distribkv.Lock.acquire(clerk, "jobs/{7}/lock") as lock:
             lock.put("jobs/{7}/state", "done")
 
-    It is not reentrant.
+    It is not reentrant. A dropped lock stays held, unless a `with` block has entered it.
+
+    A lock on `KEY` reserves the key `KEY/token`, which it overwrites, and all keys below `KEY/token/queue/`.
     """
 
     @classmethod
     def acquire(cls, clerk: Clerk, key: Data, *, ttl: Duration = 30, wait: Duration | None = None) -> Self:
         """Waits for the lock, also during an outage. `ttl` is how long it outlives its holder: 1 s to 24 h.
 
-        After `wait`, it starts no further attempt, and raises `LockBusyError` or the last call's error.
+        Waiters get it in about their order. `wait=0` makes one attempt, and ignores them. After `wait`, it
+        makes a last attempt, and raises `LockBusyError` or the last call's error.
         """
         if isinstance(clerk, AsyncClerk):
             raise TypeError("an AsyncClerk needs an AsyncLock")
-        return cls(finish(Contender(ThreadDriver(clerk), key, ttl).acquire(wait)))
+        contender = Contender(ThreadDriver(clerk), key, ttl)
+        try:
+            return cls(finish(contender.acquire(wait)))
+        except BaseException:
+            if contender.holder:
+                contender.holder.is_abandoned = True
+            raise
 
     def __enter__(self) -> Self:
+        # Python runs signal handlers only at calls and jumps, so this has none.
+        self._holder.entered = self._reference
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        finish(self._holder.leave(error))
+        try:
+            finish(self._holder.leave(error))
+        finally:
+            self._holder.is_abandoned = True
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Returns true as soon as the lock is lost or released, and false after `timeout`."""
@@ -157,12 +95,14 @@ class Lock(BaseLock):
 
 
 class AsyncLock(BaseLock):
-    """A `Lock` for asyncio. A task renews it, so a blocked event loop loses it.
+    """A `Lock` for asyncio. The event loop renews it, so a blocked loop loses it.
 
         async with await distribkv.AsyncLock.acquire(clerk, "jobs/{7}/lock") as lock:
             await lock.put("jobs/{7}/state", "done")
 
     A cancelled `acquire` or `release` frees the lock in the background.
+
+    A lock on `KEY` reserves the key `KEY/token`, which it overwrites, and all keys below `KEY/token/queue/`.
     """
 
     @classmethod
@@ -175,6 +115,7 @@ class AsyncLock(BaseLock):
         return cls(await Contender(TaskDriver(clerk), key, ttl).acquire(wait))
 
     async def __aenter__(self) -> Self:
+        self._holder.entered = self._reference
         return self
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:

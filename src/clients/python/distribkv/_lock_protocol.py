@@ -5,17 +5,15 @@ It uses no mutex, because a fork or a signal handler can interrupt it anywhere.
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import secrets
-import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
-from typing import Protocol
 
+from . import _log
+from ._clock import monotonic, wall
 from ._errors import (
     ClosedError,
     Error,
@@ -24,70 +22,40 @@ from ._errors import (
     LockLostError,
     NotAnIntegerError,
     OutcomeUnknownError,
-    OverloadedError,
     UnavailableError,
 )
-from ._operations import to_bytes
-from ._types import Condition, Data, Delete, Duration, Get, KeyValue, Put, TxnOperation, TxnResult
+from ._lock_driver import PAUSE_MAX, TRANSIENT, Driver
+from ._lock_queue import Queue
+from ._operations import seconds_of, to_bytes
+from ._timer import TICK
+from ._types import Append, Condition, Data, Delete, Duration, Get, KeyValue, Put, TxnOperation, TxnResult
+from ._wire import tag_of
 
 TTL_MIN, TTL_MAX = 1, 86_400
 # The part of the time to live that a holder relies on. The rest covers late timers and a slow clock.
 TRUSTED_PART = 0.95
 FIRST_PAUSE = 0.01
-# Also the longest wait between two clock checks: timers stop while the host is suspended.
-PAUSE_MAX = 0.25
 FREE_ATTEMPTS_MAX = 3
 TOKEN_DIGITS_MAX = 18
 # Far more than a shard writes during an attempt, and less than a restore skips.
 REVISION_GAP_MAX = 2**32
-TRANSIENT = (UnavailableError, OverloadedError, OutcomeUnknownError)
 
 RELEASED = "it was released"
 EXPIRED = "no renewal was confirmed in time"
 REMOVED = "its key has expired, or was changed"
 FORKED = "it belongs to the parent process"
-
-Work = Callable[[], Coroutine[object, None, None]]
-
-
-class Driver(Protocol):
-    """A Clerk, and the threads or tasks of one lock."""
-
-    async def txn(
-        self, when: list[Condition], then: list[TxnOperation], otherwise: list[TxnOperation]
-    ) -> TxnResult: ...
-
-    async def set_ttl(self, key: bytes, ttl: float, mod_revision: int) -> bool: ...
-
-    async def sleep(self, seconds: float) -> None: ...
-
-    async def wait(self, seconds: float) -> None:
-        """Like `sleep`, but returns early once `wake` was called."""
-
-    def wake(self) -> None: ...
-
-    def spawn(self, work: Work) -> None:
-        """Starts background work, or raises RuntimeError."""
+ABANDONED = "an exception has interrupted the start or the end of its block"
 
 
 class Stopwatch:
     """Follows the faster of two clocks. The monotonic one stops while the host is suspended."""
 
     def __init__(self) -> None:
-        self._monotonic = time.monotonic()
-        self._wall = time.time()
+        self._monotonic = monotonic()
+        self._wall = wall()
 
     def elapsed(self) -> float:
-        return max(time.monotonic() - self._monotonic, time.time() - self._wall)
-
-
-def seconds_of(duration: Duration | None) -> float:
-    if duration is None:
-        return math.inf
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if not seconds >= 0:
-        raise ValueError(f"a time must be at least 0, not {duration}")
-    return seconds
+        return max(monotonic() - self._monotonic, wall() - self._wall)
 
 
 def counter_of(key: bytes) -> bytes:
@@ -103,7 +71,9 @@ def next_token(last: KeyValue | None, revision: int) -> int:
     if last is None:
         return revision + 1
     if not last.value.isdigit() or len(last.value) > TOKEN_DIGITS_MAX:
-        raise NotAnIntegerError(f"{last.key!r} does not contain the token of a lock")
+        raise NotAnIntegerError(
+            f"{last.key!r} is reserved for the token of a lock, but has another value: rename the lock"
+        )
     return max(int(last.value) - last.mod_revision, 0) + revision + 1
 
 
@@ -133,10 +103,9 @@ class Claim:
         """Deletes the key if it has this claim. The Clerk applies no earlier write after this one."""
         return (await self.driver.txn([self.guard], [Delete(self.key)], [])).succeeded
 
-    def abandon(self) -> None:
+    async def abandon(self) -> None:
         """Frees the key in the background. If that fails, the key expires."""
-        with suppress(RuntimeError):
-            self.driver.spawn(self.free_with_retries)
+        await self.driver.clean_up(self.free_with_retries)
 
     async def free_with_retries(self) -> None:
         with suppress(Error):
@@ -161,47 +130,68 @@ class Contender:
         self._pid = os.getpid()
         # A claim without a holder, which may be stored now or later.
         self._unsettled: Claim | None = None
+        # The lock's key, if the last attempt has found it.
+        self._busy: KeyValue | None = None
+        # Set before its renewals start.
+        self.holder: Holder | None = None
 
     async def acquire(self, wait: Duration | None) -> Holder:
-        deadline = time.monotonic() + seconds_of(wait)
+        deadline = monotonic() + seconds_of(wait)
+        queue = Queue(self._driver, self._key, self._counter, deadline)
         pause = FIRST_PAUSE
         try:
             while True:
+                # An unsettled claim may block the lock for all waiters.
+                if not self._unsettled:
+                    await queue.wait_for_turn(self._busy)
                 try:
-                    return await self._attempt()
+                    return await self._attempt(queue)
                 except (LockBusyError, *TRANSIENT):
-                    remaining = deadline - time.monotonic()
-                    if remaining <= 0:
+                    if monotonic() >= deadline:
                         raise
-                await self._driver.sleep(min(secrets.SystemRandom().uniform(pause / 2, pause), remaining))
-                pause = min(2 * pause, PAUSE_MAX)
+                except Error:
+                    # The entry may be the cause.
+                    if not queue.entry:
+                        raise
+                    await queue.leave()
+                if self._busy and queue.is_usable:
+                    pause = FIRST_PAUSE
+                else:
+                    remaining = max(deadline - monotonic(), 0)
+                    await self._driver.sleep(min(secrets.SystemRandom().uniform(pause / 2, pause), remaining))
+                    pause = min(2 * pause, PAUSE_MAX)
         finally:
             if self._unsettled:
-                self._unsettled.abandon()
+                await self._unsettled.abandon()
+            await queue.leave()
 
     def _check_process(self) -> None:
         if self._pid != os.getpid():
             raise ForkedError("this process was forked while it waited for a lock")
 
-    async def _attempt(self) -> Holder:
+    async def _attempt(self, queue: Queue) -> Holder:
+        self._busy = None
         self._check_process()
         if self._unsettled:
             await self._unsettled.free()
             self._unsettled = None
         key, counter = self._key, self._counter
-        read = await self._driver.txn([Condition.absent(key)], [Get(counter)], [])
-        if not read:
-            raise LockBusyError(f"another holder has the lock {key!r}")
-        self._check_process()
+        read = await self._driver.txn([Condition.absent(key)], [Get(counter)], [Get(key)])
         [last] = read.results
         assert isinstance(last, KeyValue | None), last
+        if not read:
+            self._busy = last
+            raise LockBusyError(f"another holder has the lock {key!r}")
+        self._check_process()
         claim = Claim(self._driver, key, next_token(last, read.revision), self._pid)
         is_unchanged = Condition.value(counter, "==", last.value) if last else Condition.absent(counter)
-        puts: list[TxnOperation] = [Put(key, claim.value, ttl=self._ttl), Put(counter, str(claim.token))]
+        writes: list[TxnOperation] = [Put(key, claim.value, ttl=self._ttl), Put(counter, str(claim.token))]
+        if queue.entry:
+            writes.append(Delete(queue.entry))
         holder = Holder(claim, self._ttl)
         self._unsettled = claim
         try:
-            stored = await self._driver.txn([Condition.absent(key), is_unchanged], puts, [])
+            stored = await self._driver.txn([Condition.absent(key), is_unchanged], writes, [])
             if not stored:
                 raise LockBusyError(f"another holder has taken the lock {key!r}")
         except Error as error:
@@ -214,8 +204,9 @@ class Contender:
             raise UnavailableError(f"the cluster was restored while the lock {key!r} was acquired")
         if holder.remaining() <= 0:
             raise UnavailableError(f"acquiring the lock {key!r} took longer than its time to live")
-        self._driver.spawn(holder.keep)
-        self._unsettled = None
+        self.holder = holder
+        self._driver.add_to_timer(holder.check)
+        self._unsettled = queue.entry = None
         return holder
 
 
@@ -224,6 +215,10 @@ class Holder:
 
     def __init__(self, claim: Claim, ttl: float) -> None:
         self.claim = claim
+        # A weak reference to the lock, once a `with` block has entered it.
+        self.entered: Callable[[], object] | None = None
+        # No caller will release the lock. Setting this needs no call, at which a signal handler could raise.
+        self.is_abandoned = False
         self._driver = claim.driver
         self._ttl = ttl
         # Started before the last confirmed write was sent.
@@ -231,6 +226,8 @@ class Holder:
         # A dict, because `setdefault` atomically keeps the first reason.
         self._ended: dict[str, str] = {}
         self._renewal_error: Error | None = None
+        self._is_renewing: Callable[[], bool] = lambda: False
+        self._has_warned = False
 
     def remaining(self) -> float:
         return self._ttl * TRUSTED_PART - self._confirmed.elapsed()
@@ -251,27 +248,29 @@ class Holder:
         return LockLostError(f"the lock {self.claim.key!r} is not held: {reason}")
 
     async def wait_lost(self, timeout: Duration | None) -> bool:
-        deadline = time.monotonic() + seconds_of(timeout)
+        deadline = monotonic() + seconds_of(timeout)
         while not self.end_reason():
-            remaining = deadline - time.monotonic()
+            remaining = deadline - monotonic()
             if remaining <= 0:
                 return False
             await self._driver.wait(max(min(remaining, self.remaining(), PAUSE_MAX), 0))
         return True
 
-    async def keep(self) -> None:
-        try:
-            while not self.end_reason():
-                due_in = self._ttl / 3 - self._confirmed.elapsed()
-                if due_in > 0:
-                    await self._driver.wait(min(due_in, PAUSE_MAX))
-                else:
-                    await self._renew()
-        except BaseException:
-            self._end("its renewals were interrupted")
-            raise
-        if self.end_reason() == EXPIRED:
-            await self.claim.free_with_retries()
+    def check(self) -> bool:
+        """Starts the work that is due before the timer's next tick. Returns false if none remains."""
+        if self.is_abandoned or (self.entered and self.entered() is None):
+            self._end(ABANDONED)
+        reason = self.end_reason()
+        if reason not in (None, EXPIRED, ABANDONED):
+            return False
+        if self._is_renewing():
+            return True
+        if reason:
+            self._driver.spawn(self.claim.free_with_retries)
+            return False
+        if self._confirmed.elapsed() + TICK >= self._ttl / 3:
+            self._is_renewing = self._driver.spawn(self._renew)
+        return True
 
     async def _renew(self) -> None:
         """A wiped cluster repeats revisions, so the value has to show whose revision this is."""
@@ -292,18 +291,26 @@ class Holder:
             self._end("its Clerk was closed")
         except Error as error:
             self._renewal_error = error
-            await self._driver.wait(PAUSE_MAX)
 
     async def txn(self, when: Iterable[Condition], then: Iterable[TxnOperation]) -> TxnResult:
         if reason := self.end_reason():
             raise self._lost(reason) from self._renewal_error
-        result = await self._driver.txn([self.claim.guard, *when], list(then), [Get(self.claim.key)])
+        operations = list(then)
+        self._check_tags(operations)
+        result = await self._driver.txn([self.claim.guard, *when], operations, [Get(self.claim.key)])
         if not result:
             stored = result.results.pop()
             if not isinstance(stored, KeyValue) or stored.value != self.claim.value:
                 self._end(REMOVED)
                 raise self._lost(REMOVED)
         return result
+
+    def _check_tags(self, operations: list[TxnOperation]) -> None:
+        """Another tag works only while it happens to have the lock's shard."""
+        written = (to_bytes(it.key) for it in operations if isinstance(it, Put | Append | Delete))
+        if not self._has_warned and any(tag_of(key) != tag_of(self.claim.key) for key in written):
+            self._has_warned = True
+            _log.foreign_tag()
 
     async def release(self) -> None:
         reason = self.end_reason()
@@ -315,7 +322,9 @@ class Holder:
             self._end(RELEASED)
             was_held = await self.claim.free()
         except BaseException:
-            self.claim.abandon()
+            # A signal handler may have interrupted the first one.
+            self._end(RELEASED)
+            await self.claim.abandon()
             raise
         if not was_held:
             raise self._lost(REMOVED)

@@ -36,5 +36,9 @@ def node_lost(address: str, failure: AttemptError) -> None:
     event(logging.INFO, "node lost", **fields_of(failure) | {"endpoint": address})
 
 
+def foreign_tag() -> None:
+    logger.warning("a guarded key lacks the tag of its lock")
+
+
 def adopted(endpoint: str, instance: int) -> None:
     event(logging.INFO, "adopted a new cluster", endpoint=endpoint, instance=instance)

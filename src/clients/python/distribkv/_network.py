@@ -23,6 +23,14 @@ CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 16 << 20),
 ]
+# While a call runs, a silent node is left within the sum of these times.
+PING_OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 8000),
+    # Later versions of grpcio use this timeout instead.
+    ("grpc.http2.ping_timeout_ms", 8000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
 
 # The first lookup would import this on its thread. A child forked meanwhile would inherit the import's lock.
 codecs.lookup("idna")
@@ -54,12 +62,15 @@ class Target:
     address: str
     ip: str
     tls: Tls | None
+    sends_pings: bool = False
 
     def read_settings(self) -> ChannelSettings:
         host, port, tls = host_of(self.address), int(self.address.rpartition(":")[2]), self.tls
         uri = f"ipv6:[{self.ip.replace('%', '%25')}]:{port}" if ":" in self.ip else f"ipv4:{self.ip}:{port}"
         server_name = tls.server_name if tls else None
         options = [*CHANNEL_OPTIONS, ("grpc.default_authority", server_name or self.address)]
+        if self.sends_pings:
+            options += PING_OPTIONS
         if tls is None:
             return ChannelSettings(uri, options)
         try:

@@ -1,5 +1,6 @@
 """Encodes operations, and decodes their outcomes."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
 from enum import IntEnum
@@ -108,6 +109,15 @@ def pairs_of(items: Items) -> Iterator[tuple[Data, Data]]:
         if isinstance(pair, str):
             raise TypeError("expected a mapping or a list of pairs, not strings")
         yield pair
+
+
+def seconds_of(duration: Duration | None) -> float:
+    if duration is None:
+        return math.inf
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not seconds >= 0:
+        raise ValueError(f"a time must be at least 0, not {duration}")
+    return seconds
 
 
 def milliseconds(ttl: Duration | None) -> int | None:

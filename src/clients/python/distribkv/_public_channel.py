@@ -4,6 +4,7 @@ That API does not show in time that a channel has reconnected. So an Identify pr
 """
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -15,6 +16,7 @@ from google.protobuf.message import DecodeError
 from . import _grpcio
 from . import _wire as wire
 from ._clock import GrpcTimeout, monotonic
+from ._errors import OverloadedError
 from ._fork import Process
 from ._native import RLock, is_gevent_active, sleep, thread_id
 from ._network import Metadata
@@ -25,13 +27,26 @@ T = TypeVar("T")
 
 # Between two checks whether a fork has ended, or a sender has left a channel.
 POLL_PAUSE = 0.005
+FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
 # gevent's locks hang if helpers contend for them. So if grpcio keeps those, it gets one call at a time.
 _serial_lock = RLock()
 
 
+def may_use_futures() -> bool:
+    """gevent turns their thread into a greenlet. The fork hook of grpcio stops it before they have ended."""
+    has_fork_hook = FORK_SUPPORT in os.environ and not _grpcio.is_off(FORK_SUPPORT)
+    return not (has_fork_hook or is_gevent_active())
+
+
+def complete(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
 class PublicChannel:
     certificate: bytes | None = None
+    has_waits = False
 
     def __init__(self, channel: grpc.Channel, address: str, process: Process, threads: Threads) -> None:
         self._channel = channel
@@ -43,6 +58,8 @@ class PublicChannel:
         self._is_closed = False
         # The callers that are sending their own batch. Only a `BlockingChannel` has any.
         self._senders: dict[int, None] = {}
+        # The futures of grpcio, or None while one starts.
+        self._waits: dict[object, Any] = {}
         self._is_serial = not _grpcio.replace_locks(channel, self._senders) and is_gevent_active()
         process.channels.add(self)
 
@@ -50,6 +67,9 @@ class PublicChannel:
         return not self._is_closed
 
     async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+        if method is wire.WAIT:
+            return await self._wait(method, request, timeout, metadata)
+
         def call() -> T:
             deadline = monotonic() + timeout
             self._check_transport(timeout)
@@ -57,6 +77,51 @@ class PublicChannel:
             return self._parse(method, receive, request, GrpcTimeout(deadline - monotonic()), metadata)
 
         return await self._threads.run_on_helper(partial(self._between_forks, call))
+
+    async def _wait(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+        """Uses `future`, which can be cancelled. grpcio starts one thread for all such calls of a channel."""
+        if not may_use_futures():
+            raise AttemptError("this process cannot use the thread of grpcio, so waits poll", OverloadedError)
+        deadline = monotonic() + timeout
+        await self._threads.run_on_helper(
+            partial(self._between_forks, partial(self._check_transport, timeout))
+        )
+        end: asyncio.Future[None] = asyncio.Future()
+
+        def on_end(_call: object) -> None:
+            self._threads.post(partial(complete, end))
+            del self._waits[end], self._process.users[end]
+
+        while not self._process.try_enter(end, self):
+            await asyncio.sleep(POLL_PAUSE)
+        self.has_waits = True
+        self._waits[end] = None
+        try:
+            if self._is_closed:
+                raise ended(self._address)
+            start = self._stubs[method].future
+            call = self._waits[end] = start(request, GrpcTimeout(deadline - monotonic()), metadata)
+        except BaseException:
+            del self._waits[end], self._process.users[end]
+            raise
+        call.add_done_callback(on_end)
+        try:
+            await end
+        except asyncio.CancelledError:
+            self._unless_forking(call.cancel)
+            raise
+        if call.cancelled():
+            raise ended(self._address)
+        return self._parse(method, call.result)
+
+    def _unless_forking(self, cancel: Callable[[], object]) -> None:
+        """A fork cancels the call itself."""
+        thread = thread_id()
+        try:
+            if self._process.try_enter(thread, None):
+                cancel()
+        finally:
+            self._process.users.pop(thread, None)
 
     def _check_transport(self, timeout: float) -> None:
         try:
@@ -118,6 +183,11 @@ class PublicChannel:
 
     def try_close(self) -> bool:
         self._is_closed = True
+        # `close` would block until the thread of grpcio has ended them.
+        if waits := self._waits.copy():
+            for call in filter(None, waits.values()):
+                call.cancel()
+            return False
         self._channel.close()
         self._process.remove(self)
         return True

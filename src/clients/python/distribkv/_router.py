@@ -19,6 +19,7 @@ from ._operations import Call, Future, Mode
 from ._options import Options
 from ._session import Session
 from ._status import AttemptError
+from ._waits import Waits
 from ._wire import BATCH_BYTES_MAX, KEY_BYTES_MAX, OPERATION_BYTES_MAX, SHARDS, slot_of
 
 T = TypeVar("T")
@@ -30,6 +31,7 @@ class Router:
     def __init__(self, options: Options, network: Network, *, makes_offers: bool) -> None:
         self.options = options
         self.cluster = Cluster(options, network, self._withdraw_offers, self._on_cluster_replaced)
+        self.waits = Waits(self.cluster, network, self.admit)
         self.is_closed = False
         self._budget = Budget(options.queue_bytes_max)
         self._table_lane = TableLane(self.cluster, self._budget, self._on_table)
@@ -122,6 +124,7 @@ class Router:
 
     def _on_cluster_replaced(self) -> None:
         """Drops the sessions, whose ids the new cluster gives to other clients, and reroutes all calls."""
+        self.waits.restart()
         calls = self._stop_lanes("the endpoints now lead to another cluster")
         for session in self._sessions():
             session.forget()
@@ -146,6 +149,7 @@ class Router:
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
+        self.waits.close()
         self._withdraw_offers()
         deadline = monotonic() + self.options.attempt_timeout
         while (tasks := [lane.task for lane in self._all_lanes() if lane.task]) and monotonic() < deadline:

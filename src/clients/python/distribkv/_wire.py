@@ -21,12 +21,14 @@ PAGE_BYTES = 1 << 20
 OPEN_BRACE = ord("{")
 
 
+def tag_of(key: bytes) -> bytes:
+    """A key without a tag is its own."""
+    tag, brace, _ = key.partition(b"{")[2].partition(b"}")
+    return tag if tag and brace else key
+
+
 def slot_of(key: bytes) -> int:
-    if OPEN_BRACE in key:
-        tag, brace, _ = key.partition(b"{")[2].partition(b"}")
-        if tag and brace:
-            key = tag
-    return crc32(key) % SLOTS
+    return crc32(tag_of(key) if OPEN_BRACE in key else key) % SLOTS
 
 
 class Method(str, Generic[R]):
@@ -66,7 +68,8 @@ SHARD_BATCH = method("/distribkv.v1.KV/ShardBatch", pb.ShardBatchResponse.FromSt
 DOWNLOAD = method(SHARD_BATCH, SHARD_BATCH.parse)
 DOWNLOAD_TIMEOUTS = 2
 SCAN = method("/distribkv.v1.KV/Scan", parse_page)
+WAIT = method("/distribkv.v1.KV/Wait", pb.GetResponse.FromString)
 OPEN = method("/distribkv.v1.Session/Open", pb.OpenSessionResponse.FromString)
 KEEP_ALIVE = method("/distribkv.v1.Session/KeepAlive", pb.KeepAliveResponse.FromString)
 CLOSE = method("/distribkv.v1.Session/Close", pb.CloseSessionResponse.FromString)
-UNARY: list[str] = [AUTHENTICATE, IDENTIFY, SHARDS, FEATURES, SHARD_BATCH, OPEN, KEEP_ALIVE, CLOSE]
+UNARY: list[str] = [AUTHENTICATE, IDENTIFY, SHARDS, FEATURES, SHARD_BATCH, WAIT, OPEN, KEEP_ALIVE, CLOSE]

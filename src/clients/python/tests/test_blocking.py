@@ -75,6 +75,12 @@ def test_forks_on_the_public_api(address, env):
     run("forks.py", address, env | PUBLIC_API)
 
 
+@pytest.mark.parametrize("api", [{}, PUBLIC_API], ids=["private", "public"])
+@pytest.mark.parametrize("extra", [{}, {"GEVENT": "1"}], ids=["threads", "gevent"])
+def test_waits_with_an_interrupt_and_a_fork(address, env, api, extra):
+    run("waits.py", address, env | api | extra)
+
+
 def test_signals_at_any_point(address, env):
     run("signals.py", address, env)
 

@@ -1,6 +1,7 @@
 """The lock on a real node. Its lifetime is an hour, and the tests move its wall clock."""
 
 import asyncio
+import itertools
 import os
 import secrets
 import subprocess
@@ -8,19 +9,19 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import distribkv as kv
 from conftest import local_node
-from distribkv import _lock_protocol
+from distribkv import _lock_driver, _lock_protocol
 
 HOUR, PATIENCE = 3600, 30
 
 
 class Clock:
-    monotonic = time.monotonic
     suspended = 0
 
     def time(self):
@@ -36,10 +37,13 @@ class Faulty:
     def write(self, send):
         return self.faults.pop(0)(send) if self.faults else send()
 
-    def txn(self, when, then, otherwise):
+    def __getattr__(self, name):
+        return getattr(self.clerk, name)
+
+    def txn(self, when, then, otherwise, **options):
         if all(isinstance(operation, kv.Get) for operation in then):
-            return self.clerk.txn(when, then, otherwise)
-        return self.write(lambda: self.clerk.txn(when, then, otherwise))
+            return self.clerk.txn(when, then, otherwise, **options)
+        return self.write(lambda: self.clerk.txn(when, then, otherwise, **options))
 
     def set_ttl(self, *arguments, **options):
         return self.write(lambda: self.clerk.set_ttl(*arguments, **options))
@@ -65,8 +69,9 @@ def interrupt(send):
 
 @pytest.fixture
 def clock(monkeypatch):
-    monkeypatch.setattr(_lock_protocol, "time", Clock())
-    return _lock_protocol.time
+    clock = Clock()
+    monkeypatch.setattr(_lock_protocol, "wall", clock.time)
+    return clock
 
 
 @pytest.fixture
@@ -123,7 +128,7 @@ def test_keys_and_arguments(clerk, address, key):
     pytest.raises(TypeError, asyncio.run, kv.AsyncLock.acquire(clerk, key))
     for value in ("", "+1", "9" * 19):
         clerk.put(f"{key}/token", value)
-        pytest.raises(kv.NotAnIntegerError, acquire, clerk, key)
+        pytest.raises(kv.NotAnIntegerError, acquire, clerk, key).match("reserved")
 
 
 def test_a_token_exceeds_the_last_token_and_revision(clerk, key):
@@ -259,6 +264,69 @@ def test_a_holder_does_not_renew_its_twin_in_a_wiped_cluster(tmp_path_factory, k
             assert clerk.get_ttl(key).ttl > 8 * HOUR
 
 
+def test_idle_locks_share_a_thread_and_a_stuck_renewal_delays_no_other(clerk, key, clock):
+    stuck, resumed = threading.Event(), threading.Event()
+
+    def hang(send):
+        stuck.set()
+        resumed.wait(PATIENCE)
+        return send()
+
+    before = set(threading.enumerate())
+    keys = [f"{key}/{n}" for n in range(20)]
+    locks = [acquire(Faulty(clerk, deliver, hang), key), *(acquire(clerk, key) for key in keys)]
+    eventually(lambda: len(set(threading.enumerate()) - before) == 1)
+    for name in keys:
+        clerk.set_ttl(name, HOUR / 10)
+    clock.suspended = HOUR / 2
+    assert stuck.wait(PATIENCE)
+    eventually(lambda: all(clerk.get_ttl(name).ttl > HOUR / 2 for name in keys))
+    resumed.set()
+    for lock in locks:
+        lock.release()
+
+
+def test_a_foreign_tag_is_logged_once(clerk, key, caplog):
+    def has_shard(name):
+        with suppress(kv.CrossShardError):
+            return clerk.txn([], [kv.Get(key), kv.Get(name)])
+
+    foreign = next(filter(has_shard, (f"secret/{n}" for n in itertools.count())))
+    with acquire(clerk, key) as lock:
+        assert lock.txn(then=[kv.Get(foreign), kv.Put(f"{key}/state", "x")]) and not caplog.messages
+        assert lock.put(foreign, "x") and lock.put(foreign, "y")
+    assert caplog.messages == ["a guarded key lacks the tag of its lock"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_an_exception_at_any_point_of_a_block_frees_the_lock(clerk, key):
+    def interrupt_at(point):
+        """Returns the function in which it has raised."""
+        points, functions = itertools.count(), []
+
+        def profile(frame, event, _):
+            is_ours = frame.f_globals["__name__"] in ("distribkv._lock", "distribkv._lock_protocol")
+            if is_ours and event in ("call", "c_return") and next(points) == point:
+                functions.append(frame.f_code.co_name)
+                raise KeyboardInterrupt
+
+        with suppress(KeyboardInterrupt):
+            sys.setprofile(profile)
+            try:
+                with acquire(clerk, f"{key}/{point}/lock", wait=0):
+                    pass
+            finally:
+                sys.setprofile(None)
+        return functions[0] if functions else None
+
+    functions = list(itertools.takewhile(bool, map(interrupt_at, itertools.count())))
+    # The entry into `__enter__` is the documented window.
+    window = [f"{key}/{functions.index('__enter__')}/lock".encode()]
+    eventually(lambda: [it.key for it in clerk.scan(key) if it.key.endswith(b"/lock")] == window)
+    assert "__exit__" in functions
+    clerk.delete_prefix(key)
+
+
 def run_async(address, test):
     async def main():
         async with kv.AsyncClerk(address, timeout=PATIENCE) as clerk:
@@ -306,6 +374,49 @@ def test_a_cancelled_task_frees_the_lock(address, key, step):
     run_async(address, test)
 
 
+@pytest.mark.parametrize("step", ["block", "release", "close"])
+def test_the_end_of_a_loop_frees_its_locks(address, clerk, key, step, monkeypatch):
+    monkeypatch.setattr(_lock_driver, "CLEANUP_WAIT_MAX", PATIENCE)
+    other, tasks, arrived = kv.AsyncClerk(address, timeout=PATIENCE), [], []
+
+    async def stay(_send=None):
+        arrived.append(None)
+        await asyncio.sleep(HOUR)
+
+    async def hold(number):
+        faulty = Faulty(other, deliver, stay if step == "release" else deliver)
+        async with await kv.AsyncLock.acquire(faulty, f"{key}/{number}/lock", ttl=HOUR):
+            if step != "release":
+                await stay()
+
+    async def own_clerk():
+        async with other:
+            await asyncio.sleep(HOUR)
+
+    async def main():
+        tasks.extend(asyncio.create_task(hold(number)) for number in range(30))
+        if step == "close":
+            tasks.append(asyncio.create_task(own_clerk()))
+        while len(arrived) < 30:
+            await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+    assert not [it.key for it in clerk.scan(key) if it.key.endswith(b"/lock")]
+
+
+def test_a_lock_is_renewed_after_all_other_tasks_were_cancelled(address, key, clock):
+    async def main():
+        async with kv.AsyncClerk(address) as clerk, await kv.AsyncLock.acquire(clerk, key, ttl=HOUR) as lock:
+            await clerk.set_ttl(key, HOUR / 10)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            clock.suspended = HOUR / 2
+            while (await clerk.get_ttl(key)).ttl < HOUR / 2:
+                assert not await lock.wait_lost(0.01)
+
+    asyncio.run(main())
+
+
 FORKING = """
 import os, signal, sys, time, distribkv
 clerk, key, now = distribkv.Clerk(sys.argv[1], timeout=30), sys.argv[2], time.time
@@ -313,12 +424,12 @@ with distribkv.Lock.acquire(clerk, key, ttl=3600) as lock:
     clerk.set_ttl(key, 600)
     if os.fork() == 0:
         signal.alarm(30)
-        time.time = lambda: now() + 1800
+        distribkv._lock_protocol.wall = lambda: now() + 1800
         time.sleep(0.6)
         sys.exit(lock.held)
     assert os.wait()[1] == 0
     assert clerk.get_ttl(key).ttl < 1000
-    time.time = lambda: now() + 1800
+    distribkv._lock_protocol.wall = lambda: now() + 1800
     while clerk.get_ttl(key).ttl < 1000:
         assert not lock.wait_lost(0.01)
 assert not clerk.get(key)

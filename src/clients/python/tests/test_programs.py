@@ -38,7 +38,7 @@ def manual(heading, kind):
     return re.search(rf"^```{kind}\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)[1]
 
 
-@pytest.mark.parametrize("heading", ["Blocking calls", "asyncio"])
+@pytest.mark.parametrize("heading", ["Blocking calls", "asyncio", "Wait for a change"])
 def test_the_manual(address, heading):
     assert python(manual(heading, "python"), address) == manual(heading, "text")
 
