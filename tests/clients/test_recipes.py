@@ -14,7 +14,7 @@ from processes import run
 
 GO_PAGE, PYTHON_PAGE, RECIPES = "proto/go.md", "proto/python.md", "proto/recipes.md"
 LOCK_PAGE = "proto/lock.md"
-PREFIXES = ["feeds/", "jobs/", "rates/", "requests/", "sessions/"]
+PREFIXES = ["config/", "feeds/", "jobs/", "rates/", "requests/", "sessions/"]
 PYTHON_SOURCE = "src/clients/python"
 PIP = 'pip() { python -m pip --disable-pip-version-check "$@"; }'
 GO_PROGRAM = """package main
@@ -136,14 +136,14 @@ def test_recipes_in_python(request, installation):
     reader = request.getfixturevalue(installation)
     reader.save("recipes.py", "".join(blocks(RECIPES, "python")))
     reader.save("check.py", (CHECKS / "check_recipes.py").read_text())
-    assert "8 passed" in reader.run("python -m pytest -q --tb=short check.py")
+    assert "12 passed" in reader.run("python -m pytest -q --tb=short check.py")
 
 
 def test_recipes_in_go(go):
     go.save("recipes/recipes.go", "\n".join(blocks(RECIPES, "go")))
     go.save("recipes/recipes_test.go", (CHECKS / "recipes_test.go").read_text())
     assert go.run("gofmt -d recipes") == ""
-    assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 6
+    assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 9
 
 
 def test_answers_and_tokens_survive_imports_and_restores(

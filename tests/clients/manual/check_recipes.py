@@ -6,6 +6,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest.mock import Mock
 
 import aetcd
 import distribkv
@@ -133,3 +134,63 @@ def test_newest(clerk, name):
     for entry in "abcd":
         recipes.publish(clerk, feed, entry, LONG)
     assert recipes.newest(clerk, feed, 3) == [b"d", b"c", b"b"]
+
+
+def test_configuration(clerk, name):
+    key, seen = f"config/{name}", []
+
+    def apply(value):
+        seen.append(value)
+        if len(seen) == 4:
+            raise InterruptedError
+
+    with ThreadPoolExecutor(1) as pool:
+        follower = pool.submit(recipes.follow_config, clerk, key, apply)
+        for count, value in enumerate(["a", "b", None], 1):
+            eventually(lambda count=count: len(seen) == count)
+            clerk.put(key, value) if value else clerk.delete(key)
+        assert isinstance(follower.exception(), InterruptedError)
+    assert seen == [None, b"a", b"b", None]
+
+
+def test_each_job_runs_once(clerk, name):
+    queue, done = f"jobs/{name}", []
+
+    def add_or_run(thread):
+        for number in range(5):
+            if thread % 2:
+                recipes.add_job(clerk, queue, str(5 * (thread // 2) + number))
+            else:
+                recipes.run_next_job(clerk, queue, LONG, done.append)
+
+    concurrently(add_or_run)
+    assert sorted(map(int, done)) == list(range(5 * THREADS // 2))
+    assert list(clerk.scan(f"{queue}/jobs/")) == []
+
+
+def test_a_job_just_after_the_scan_ends_the_wait(clerk, name):
+    queue, done = f"jobs/{name}", []
+
+    def scan(prefix):
+        jobs = list(clerk.scan(prefix))
+        if not jobs:
+            recipes.add_job(clerk, queue, "late")
+        return jobs
+
+    def wait_for_change(key, known, timeout):
+        assert clerk.get(key) != known, "this wait would miss the job"
+        return clerk.wait_for_change(key, known, timeout=timeout)
+
+    worker = Mock(wraps=clerk, scan=scan, wait_for_change=wait_for_change)
+    for _ in range(2):
+        recipes.run_next_job(worker, queue, LONG, done.append)
+    assert done == [b"late", b"late"]
+
+
+def test_the_job_of_a_failed_worker_is_repeated(clerk, name):
+    queue, done = f"jobs/{name}", []
+    recipes.add_job(clerk, queue, "job")
+    with pytest.raises(InterruptedError):
+        recipes.run_next_job(clerk, queue, 0.3, Mock(side_effect=InterruptedError))
+    recipes.run_next_job(clerk, queue, 0.3, done.append)
+    assert done == [b"job"]

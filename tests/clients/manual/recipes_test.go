@@ -154,3 +154,46 @@ func TestNewest(t *testing.T) {
 	}
 	equal(t, string(newest(3)), "dcb")
 }
+
+func TestConfiguration(t *testing.T) {
+	const key = "config/go"
+	following, cancel := context.WithCancel(ctx)
+	values, end := make(chan string), make(chan error)
+	go func() { end <- FollowConfig(following, clerk, key, func(value []byte) { values <- string(value) }) }()
+	equal(t, <-values, "")
+	for _, value := range []string{"a", "b"} {
+		must(clerk.Put(ctx, key, []byte(value)))
+		equal(t, <-values, value)
+	}
+	must(clerk.Delete(ctx, key))
+	equal(t, <-values, "")
+	cancel()
+	equal(t, errors.Is(<-end, context.Canceled), true)
+}
+
+func TestEachJobRunsOnce(t *testing.T) {
+	const queue, jobs = "jobs/{once}", 5
+	var runs [jobs * goroutines / 2]atomic.Int64
+	concurrently(func(i int) {
+		for number := range jobs {
+			if i%2 == 1 {
+				equal(t, AddJob(ctx, clerk, queue, []byte{byte(jobs*(i/2) + number)}), nil)
+			} else {
+				equal(t, RunNextJob(ctx, clerk, queue, long, func(job []byte) { runs[job[0]].Add(1) }), nil)
+			}
+		}
+	})
+	for i := range runs {
+		equal(t, runs[i].Load(), 1)
+	}
+}
+
+func TestTheJobOfASlowWorkerIsRepeated(t *testing.T) {
+	const queue, ttl = "jobs/{slow}", 300 * time.Millisecond
+	var repeated string
+	equal(t, AddJob(ctx, clerk, queue, []byte("job")), nil)
+	equal(t, RunNextJob(ctx, clerk, queue, ttl, func([]byte) {
+		equal(t, RunNextJob(ctx, clerk, queue, ttl, func(job []byte) { repeated = string(job) }), nil)
+	}), nil)
+	equal(t, repeated, "job")
+}
