@@ -111,6 +111,13 @@ def lock_violations(history: list[Call], log: str) -> Iterator[str]:
             yield f"a write under an older token: {write}"
 
 
+def overtakings(grants: list[Call], since: float = 0) -> Iterator[tuple[int, Call]]:
+    """Counts for each grant the earlier grants whose calls began after its own, and after `since`."""
+    for grant in grants:
+        later = [it for it in grants if it.started > max(grant.started, since)]
+        yield sum(int(it.result) < int(grant.result) for it in later), grant
+
+
 def check_counts(writes: list[Call], reads: list[Call]) -> Iterator[str]:
     """Each result is the number of applied writes: the sum of the increments, or the version of a put."""
     counts = [(call, int(call.result or 0)) for call in writes + reads if call.outcome == OK]

@@ -112,9 +112,13 @@ class Cluster(Fleet):
         for node in self.nodes:
             shutil.rmtree(node.data)
 
-    def restore_with_shards(self, shards: int) -> None:
-        backup = self.directory / f"for-{shards}.kvbackup"
+    def back_up(self) -> Path:
+        backup = self.directory / "cluster.kvbackup"
         self.nodes[0].kvctl("backup", str(backup))
+        return backup
+
+    def restore_with_shards(self, shards: int, backup: Path | None = None) -> None:
+        backup = backup or self.back_up()
         self.wipe()
         for node in self.nodes:
             node.settings["shards"] = shards
@@ -122,8 +126,17 @@ class Cluster(Fleet):
         self.start()
 
     def read(self, key: str) -> str:
-        response = self._call(kv_pb2_grpc.KVStub, "Get", kv_pb2.GetRequest(key=key.encode()))
-        return str(response.kv.value, "ascii")
+        return str(self.kv("Get", key=key.encode()).kv.value, "ascii")
+
+    def keys(self, prefix: str) -> list[str]:
+        request = kv_pb2.ScanRequest(start=prefix.encode(), end=prefix.encode() + b"\xff")
+        with self.channel() as channel:
+            pages = kv_pb2_grpc.KVStub(channel).Scan(request, timeout=REQUEST_SECONDS)
+            return [it.key.decode() for page in pages for it in page.kvs]
+
+    def kv(self, method: str, node: Node | None = None, **fields: object) -> Any:
+        """Repeats the call until it has an answer, so a write may be applied twice."""
+        return self._call(kv_pb2_grpc.KVStub, method, getattr(kv_pb2, f"{method}Request")(**fields), node)
 
     def leader_of(self, key: str) -> Node:
         slot = crc32(key.encode()) % SLOTS
@@ -186,17 +199,17 @@ class Cluster(Fleet):
 
         wait_for("the end of all sessions", counts, lambda seen: seen == {"0"})
 
-    def channel(self) -> grpc.Channel:
-        """To the first node."""
-        address, tls = f"127.0.0.1:{self.nodes[0].client_port}", self._credentials
+    def channel(self, node: Node | None = None) -> grpc.Channel:
+        """By default, to the first node."""
+        address, tls = f"127.0.0.1:{(node or self.nodes[0]).client_port}", self._credentials
         return grpc.secure_channel(address, tls) if tls else grpc.insecure_channel(address)
 
-    def _call(self, stub: Any, method: str, request: object) -> Any:
+    def _call(self, stub: Any, method: str, request: object, node: Node | None = None) -> Any:
         def attempt() -> Any:
-            with self.channel() as channel, suppress(grpc.RpcError):
+            with self.channel(node) as channel, suppress(grpc.RpcError):
                 return getattr(stub(channel), method)(request, timeout=REQUEST_SECONDS)
 
-        return wait_for(f"an answer to {method}", attempt, process=self.nodes[0])
+        return wait_for(f"an answer to {method}", attempt, process=node or self.nodes[0])
 
 
 def key_in(shard: Any) -> str:

@@ -1,15 +1,20 @@
-"""The Clerks of all languages share a lock. Its tokens rise, and no write under an older token succeeds."""
+"""The Clerks of all languages share a lock. Its tokens rise, and no write under an older token succeeds.
+
+Under faults, the Clerks of 0.6.0 contend too. They ignore the queue, so only the others are served in order.
+"""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
 from threading import Event
 
 import pytest
 
 from processes import kill_all, start_all, wait_for
 
-from .checker import LOCK_LOST, OK, UNAUTHENTICATED, UNAVAILABLE, UNKNOWN, Call, lock_violations
+from .checker import LOCK_LOST, OK, UNAUTHENTICATED, UNAVAILABLE, UNKNOWN, Call, lock_violations, overtakings
 from .cluster import PASSWORD, Cluster
 from .worker import Clerks, Worker
 from .workload import LOG, LONG_TIMEOUT, PAUSE, REPORTED_MAX, calls_of, expect, idle_workers, paused
@@ -38,6 +43,13 @@ def check_locks(cluster: Cluster, workers: list[Worker]) -> None:
         assert not found, "\n".join(found[:REPORTED_MAX])
 
 
+def check_order(workers: list[Worker], overtakings_max: int, since: float = 0) -> None:
+    grants = [it for it in calls_of(workers) if it.operation == "lock" and it.outcome == OK]
+    for key in {it.key for it in grants}:
+        for count, grant in overtakings([it for it in grants if it.key == key], since):
+            assert count <= overtakings_max, f"overtaken {count} times: {grant}"
+
+
 def test_paused_holders(cluster: Cluster, clerks: Clerks) -> None:
     """Each Clerk loses a lock to one of another language, and wakes up with writes to make."""
     cluster.keep_one_node()
@@ -64,38 +76,58 @@ class Contest:
     def __init__(self, cluster: Cluster, workers: list[Worker]) -> None:
         self.cluster = cluster
         self.workers = workers
+        self.current = [it for it in workers if not it.is_released]
         self.stopping = Event()
+        self.is_rushing = False
+        # These let the others go first. A released Clerk rarely gets the lock while the queue has an entry.
+        self._resting: set[str] = set()
 
     def contend(self, worker: Worker) -> None:
         previous = None
-        while not self.stopping.wait(5 * PAUSE):
+        while not self.stopping.wait(0 if self.is_rushing else PAUSE):
+            if worker.name in self._resting and not self.is_rushing:
+                continue
             grant = acquire(worker, LOCK, LIFETIME)
             if grant.outcome != OK:
                 continue
             for write in WRITES * 2:
                 call(worker, grant, write)
-                time.sleep(PAUSE / 2)
+                time.sleep(PAUSE / 4)
             if previous:
                 call(worker, previous, "guarded_append")
             call(worker, grant, "unlock")
             previous = grant
 
-    def wait_for_writes(self, clerks: int) -> Worker:
+    def wait_for_writes(self, clerks: int, among: list[Worker] | None = None) -> Worker:
         """Waits until this many Clerks have written under the lock. Returns the last one."""
-        since = time.monotonic()
+        since, workers = time.monotonic(), among or self.workers
 
         def writers() -> list[str]:
-            writes = [it for it in calls_of(self.workers) if it.operation == WRITES[0] and it.outcome == OK]
-            return [it.client for it in sorted(writes, key=lambda it: it.ended) if it.started > since]
+            writes = [it for it in calls_of(workers) if it.operation == WRITES[0] and it.outcome == OK]
+            names = [it.client for it in sorted(writes, key=lambda it: it.ended) if it.started > since]
+            self._resting = set(names)
+            return names
 
         names = wait_for(
             "writes under the lock", writers, lambda it: len(set(it)) >= clerks, pause=PAUSE / 10
         )
+        self._resting = set()
         return next(worker for worker in self.workers if worker.name == names[-1])
 
     def wait_for_all(self) -> None:
         """Returns at the beginning of a turn, so that the next fault hits a holder."""
         self.wait_for_writes(len(self.workers))
+
+    def wait_for_most(self) -> None:
+        """Like `wait_for_all`, but shorter. Current and released Clerks have written."""
+        self.wait_for_writes(len(self.workers) // 2 + 1)
+
+    def rush(self) -> None:
+        """Each Clerk asks again as soon as it has released the lock. The current ones get two turns."""
+        self.is_rushing = True
+        for _ in range(2):
+            self.wait_for_writes(len(self.current), self.current)
+        self.is_rushing = False
 
     def lose_answers(self, seconds: float = 3 * PAUSE) -> None:
         self.cluster.set_muted(True)
@@ -106,13 +138,13 @@ def lost_answers(cluster: Cluster, contest: Contest) -> None:
     for seconds in [PAUSE, LIFETIME / 2, 2 * LIFETIME]:
         contest.lose_answers(seconds)
         cluster.set_muted(False)
-        contest.wait_for_all()
+        contest.wait_for_most()
 
 
 def late_requests(cluster: Cluster, contest: Contest) -> None:
     leader = cluster.nodes.index(cluster.leader_of(LOG))
     with cluster.relays[leader].delaying():
-        contest.wait_for_all()
+        contest.wait_for_most()
 
 
 def kills(cluster: Cluster, contest: Contest) -> None:
@@ -123,18 +155,18 @@ def kills(cluster: Cluster, contest: Contest) -> None:
         cluster.set_muted(False)
         time.sleep(1.5 * LIFETIME)
         start_all(nodes)
-        contest.wait_for_all()
+        contest.wait_for_most()
 
 
 def frozen_node(cluster: Cluster, contest: Contest) -> None:
     with cluster.leader_of(LOG).paused():
-        contest.wait_for_all()
+        contest.wait_for_most()
 
 
 def paused_holder(cluster: Cluster, contest: Contest) -> None:
-    for _ in contest.workers:
+    for _ in contest.current:
         with contest.wait_for_writes(2).paused():
-            contest.wait_for_writes(len(contest.workers) - 1)
+            contest.wait_for_most()
 
 
 def expired_sessions(cluster: Cluster, contest: Contest) -> None:
@@ -148,7 +180,7 @@ def access_control(cluster: Cluster, contest: Contest) -> None:
     contest.lose_answers()
     with cluster.access_control():
         cluster.set_muted(False)
-        contest.wait_for_all()
+        contest.wait_for_most()
 
 
 def changed_password(cluster: Cluster, contest: Contest) -> None:
@@ -171,21 +203,16 @@ FAULTS = [lost_answers, late_requests, kills, frozen_node, paused_holder, expire
 FAULTS += [access_control, changed_password, restore]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_contenders(cluster: Cluster, clerks: Clerks, fault: Callable[[Cluster, Contest], None]) -> None:
-    cluster.clerk_settings["CLERK_SESSION_TTL"] = "5"
-    if fault is access_control:
-        cluster.start()
-        cluster.add_users()
-    else:
-        cluster.start_secure()
+@contextmanager
+def contending(cluster: Cluster, clerks: Clerks) -> Iterator[Contest]:
+    """After the block, each Clerk must get the lock again."""
     # After a failure the workers end first, and with them the calls of the threads.
     with ThreadPoolExecutor(len(clerks)) as threads, idle_workers(cluster, clerks) as workers:
         contest = Contest(cluster, workers)
         contenders = [threads.submit(contest.contend, worker) for worker in workers]
         try:
-            contest.wait_for_all()
-            fault(cluster, contest)
+            contest.wait_for_most()
+            yield contest
             contest.wait_for_all()
         finally:
             contest.stopping.set()
@@ -193,3 +220,32 @@ def test_contenders(cluster: Cluster, clerks: Clerks, fault: Callable[[Cluster, 
             contender.result()
     check_locks(cluster, workers)
     expect(calls_of(workers), OK, LOCK_LOST, UNKNOWN, UNAVAILABLE, UNAUTHENTICATED)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_contenders(
+    cluster: Cluster, clerks: Clerks, released_clerks: Clerks, fault: Callable[[Cluster, Contest], None]
+) -> None:
+    cluster.clerk_settings["CLERK_SESSION_TTL"] = "5"
+    if fault is access_control:
+        cluster.start()
+        cluster.add_users()
+    else:
+        cluster.start_secure()
+    with contending(cluster, clerks | released_clerks) as contest:
+        fault(cluster, contest)
+        # A waiter that the fault keeps from the cluster is overtaken by design.
+        healed = time.monotonic()
+        contest.rush()
+    check_order(contest.current, 2 * len(clerks), healed)
+
+
+def test_contenders_on_released_nodes(
+    cluster: Cluster, clerks: Clerks, released_clerks: Clerks, released_programs: Path
+) -> None:
+    """These lack `KV.Wait`, so all Clerks poll."""
+    cluster.store.program = released_programs / "kvserver"
+    cluster.start()
+    with contending(cluster, clerks | released_clerks) as contest:
+        contest.wait_for_most()
+    expect([it for it in calls_of(contest.workers) if it.operation == "lock"], OK)

@@ -6,7 +6,6 @@
 import json
 import os
 import random
-import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial
@@ -24,7 +23,7 @@ from releases import COMMITS
 from .checker import OK
 from .cluster import SLOTS
 from .move_kills import MoveKills
-from .worker import HERE, Clerks
+from .worker import Clerks, released_commands
 from .workload import COUNTER, EXPIRING, PAUSE, Workload, check, expect
 from .zoned_cluster import SHARDS, ZonedCluster, shards_with_files
 
@@ -50,17 +49,9 @@ def cluster(directory: Path) -> Iterator[ZonedCluster]:
 
 
 @pytest.fixture
-def clerks(cluster: ZonedCluster, tmp_path: Path) -> Clerks:
-    """The released workers with the released Clerks. loadgen has that of Rust."""
-    archive, workers = tmp_path / "release.tar", "tests/clients/clerks/workers"
-    commit = COMMITS[earlier_version()]
-    run("git", "-C", HERE.parents[2], "archive", "-o", archive, commit, "src/clients", workers)
-    run("tar", "-xf", archive, "-C", tmp_path)
-    go_worker = tmp_path / "go-worker"
-    run("go", "-C", tmp_path / "src/clients/go", "build", "-o", go_worker, tmp_path / workers / "main.go")
-    cluster.clerk_settings["PYTHONPATH"] = str(tmp_path / "src/clients/python")
-    python = [sys.executable, str(tmp_path / workers / "python.py")]
-    return {"go": [str(go_worker)], "blocking": [*python, "blocking"], "asyncio": [*python, "asyncio"]}
+def clerks(tmp_path: Path) -> Clerks:
+    """loadgen has the released Clerk of Rust."""
+    return released_commands(COMMITS[earlier_version()], tmp_path)
 
 
 def test_grow_and_shrink(cluster: ZonedCluster, clerks: Clerks, kvserver: Store) -> None:

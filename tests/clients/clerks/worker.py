@@ -19,6 +19,10 @@ the key's version, unless the table names one.
     put_many           writes N to KEY + N for each N below 1100, padded with zeros to VALUE bytes
     get_many           the numbers in these keys; both join their results with commas
     lock               waits for the lock KEY, with a lifetime of VALUE seconds; the token
+    wait               waits for a change of the state VALUE; the new state
+    next_state         the next state from the iterator with the name VALUE, which its first call creates
+
+A state is MOD_REVISION:VALUE, or `0:` for an absent key. Waits ignore the timeout.
 
 For the calls of a holder, VALUE begins with its token and a slash:
 
@@ -34,7 +38,7 @@ from subprocess import PIPE, Popen
 from threading import Condition, Thread
 from time import monotonic
 
-from processes import WAIT_SECONDS, Process
+from processes import WAIT_SECONDS, Process, run
 
 from .checker import Call
 
@@ -43,6 +47,8 @@ PACKAGE = HERE.parents[2] / "src" / "clients" / "python"
 MANY_KEYS = 1100
 # The Clerks that use `KV.Exchange`.
 STREAMING = ("rust", "go")
+# The names of the Clerks of 0.6.0 begin with this, if they run beside the current ones.
+RELEASED = "released-"
 
 Clerks = dict[str, list[str]]
 
@@ -59,11 +65,24 @@ def commands(installed: Path) -> Clerks:
     }
 
 
+def released_commands(commit: str, directory: Path) -> Clerks:
+    """Builds the workers of a release with its Clerks for Go and Python."""
+    archive, workers = directory / "release.tar", "tests/clients/clerks/workers"
+    run("git", "-C", HERE.parents[2], "archive", "-o", archive, commit, "src/clients", workers)
+    run("tar", "-xf", archive, "-C", directory)
+    go_worker = directory / "go-worker"
+    run("go", "-C", directory / "src/clients/go", "build", "-o", go_worker, directory / workers / "main.go")
+    package = directory / "src/clients/python"
+    python = ["env", f"PYTHONPATH={package}", sys.executable, str(directory / workers / "python.py")]
+    return {"go": [str(go_worker)], "blocking": [*python, "blocking"], "asyncio": [*python, "asyncio"]}
+
+
 class Worker(Process):
     def __init__(self, name: str, directory: Path, command: list[str], settings: dict[str, str]) -> None:
         super().__init__(name, directory)
         self.command = command
-        self.is_streaming = name.endswith(STREAMING)
+        self.is_released = name.startswith(RELEASED)
+        self.is_streaming = name.endswith(STREAMING) and not self.is_released
         self.environment = os.environ | {"PYTHONPATH": str(PACKAGE)} | settings
         self.calls: list[Call] = []
         self._changed = Condition()

@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"log"
 	"log/slog"
 	"os"
@@ -23,6 +24,9 @@ const manyKeys = 1100
 
 // locks has each acquired lock by its key and token.
 var locks sync.Map
+
+// iterators has the function that returns the next state, by the name of its iterator.
+var iterators sync.Map
 
 func main() {
 	clerk := connect()
@@ -90,6 +94,14 @@ func call(ctx context.Context, clerk *distribkv.Clerk, operation, key string, va
 		return "", clerk.Ping(ctx)
 	case "put_many", "get_many":
 		return callMany(ctx, clerk, operation, key, must(strconv.Atoi(string(value))))
+	case "wait":
+		revision, text, _ := strings.Cut(string(value), ":")
+		known := distribkv.KeyValue{Key: key, Value: []byte(text)}
+		known.ModRevision = must(strconv.ParseUint(revision, 10, 64))
+		known.Version = min(known.ModRevision, 1)
+		return stateOf(clerk.WaitForChange(context.Background(), key, known))
+	case "next_state":
+		return stateOf(nextState(clerk, key, string(value)))
 	case "lock":
 		lock, err := clerk.Lock(ctx, key, must(time.ParseDuration(string(value)+"s")))
 		if err != nil {
@@ -99,6 +111,23 @@ func call(ctx context.Context, clerk *distribkv.Clerk, operation, key string, va
 		return lock.Token(), nil
 	}
 	return asHolder(ctx, clerk, operation, key, value)
+}
+
+func nextState(clerk *distribkv.Clerk, key, name string) (distribkv.KeyValue, error) {
+	next, found := iterators.Load(name)
+	if !found {
+		next, _ = iter.Pull2(clerk.States(context.Background(), key))
+		iterators.Store(name, next)
+	}
+	state, err, ok := next.(func() (distribkv.KeyValue, error, bool))()
+	if !ok {
+		return state, errors.New("the iterator has ended")
+	}
+	return state, err
+}
+
+func stateOf(kv distribkv.KeyValue, err error) (any, error) {
+	return fmt.Sprintf("%d:%s", kv.ModRevision, kv.Value), err
 }
 
 func callMany(ctx context.Context, clerk *distribkv.Clerk, operation, prefix string, size int) (any, error) {

@@ -18,6 +18,7 @@ MANY_KEYS = 1100
 OUTPUT = Lock()
 # The acquired locks by their key and token.
 LOCKS: dict[str, Any] = {}
+ITERATORS: dict[str, Any] = {}
 
 
 def settings() -> dict[str, Any]:
@@ -61,6 +62,14 @@ def call(clerk: kv.Clerk | kv.AsyncClerk, line: str) -> Any:
             return clerk.put_many(items, timeout=timeout)
         case "get_many":
             return clerk.get_many([f"{key}{n}" for n in range(MANY_KEYS)], timeout=timeout)
+        case "wait":
+            revision, _, text = value.partition(":")
+            known = kv.KeyValue(key.encode(), text.encode(), 1, int(revision), 1)
+            return clerk.wait_for_change(key, known if known.mod_revision else None)
+        case "next_state":
+            if value not in ITERATORS:
+                ITERATORS[value] = clerk.states(key)
+            return next(ITERATORS[value]) if isinstance(clerk, kv.Clerk) else anext(ITERATORS[value])
         case "lock" if isinstance(clerk, kv.Clerk):
             return kv.Lock.acquire(clerk, key, ttl=int(value), wait=timeout)
         case "lock" if isinstance(clerk, kv.AsyncClerk):
@@ -106,7 +115,7 @@ def text_of(result: object) -> str:
 
 
 def report(line: str, result: object) -> None:
-    number, _, _, key, _ = line.split()
+    number, _, operation, key, _ = line.split()
     match result:
         case kv.LockLostError() | kv.TxnResult(results=[]):
             outcome = f"lock_lost {result!r}"
@@ -117,6 +126,8 @@ def report(line: str, result: object) -> None:
         case kv.Lock() | kv.AsyncLock():
             LOCKS[f"{key}{result.token}"] = result
             outcome = f"ok {result.token}"
+        case kv.KeyValue() | None if operation in ("wait", "next_state"):
+            outcome = f"ok {result.mod_revision if result else 0}:{text_of(result)}"
         case _:
             outcome = f"ok {text_of(result)}"
     with OUTPUT:

@@ -9,7 +9,7 @@ use distribkv_client::tls::TlsArgs;
 use distribkv_client::wire::v1::{
     Condition, DeleteRequest, KeyValue, Operation, TxnRequest, TxnResponse, operation_result,
 };
-use distribkv_client::{Clerk, Credentials, Error, ErrorKind, Lock, LockError, Options, Security};
+use distribkv_client::{Clerk, Credentials, Error, ErrorKind, Lock, LockError, Options, Security, States};
 use tokio::time::error::Elapsed;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -20,6 +20,8 @@ const MANY_KEYS: usize = 1100;
 static LOCKS: Mutex<BTreeMap<String, Arc<Lock>>> = Mutex::new(BTreeMap::new());
 /// Their guards, which remain.
 static GUARDS: Mutex<BTreeMap<String, Condition>> = Mutex::new(BTreeMap::new());
+/// The iterators by their name, between two calls.
+static ITERATORS: Mutex<BTreeMap<String, States>> = Mutex::new(BTreeMap::new());
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failure> {
@@ -60,6 +62,8 @@ fn start_calls(clerk: &Clerk) -> Result<(), Failure> {
             let outcome = if operation == "cancelled_append" {
                 let append = tokio::time::timeout(timeout, call(&clerk, "append", key, value));
                 append.await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            } else if operation == "wait" || operation == "next_state" {
+                wait(&clerk, &operation, key, value).await
             } else {
                 call(&clerk.with_timeout(timeout), &operation, key, value).await
             };
@@ -100,6 +104,23 @@ async fn call(clerk: &Clerk, operation: &str, key: String, value: String) -> Res
         }
         _ => as_holder(clerk, operation, &key, &value).await?,
     })
+}
+
+async fn wait(clerk: &Clerk, operation: &str, key: String, value: String) -> Result<String, Failure> {
+    let state = if operation == "wait" {
+        let (revision, text) = value.split_once(':').ok_or("expected a state")?;
+        let mod_revision = revision.parse()?;
+        let known = KeyValue { mod_revision, value: text.to_owned().into(), ..Default::default() };
+        clerk.wait_for_change(key, (mod_revision != 0).then_some(&known)).await?.kv
+    } else {
+        let stored = ITERATORS.lock().expect("not poisoned").remove(&value);
+        let mut states = stored.unwrap_or_else(|| clerk.states(key));
+        let state = states.next().await?;
+        ITERATORS.lock().expect("not poisoned").insert(value, states);
+        state
+    };
+    let mod_revision = state.as_ref().map_or(0, |kv| kv.mod_revision);
+    Ok(format!("{mod_revision}:{}", text_of(state)))
 }
 
 async fn call_many(clerk: &Clerk, operation: &str, prefix: &str, size: usize) -> Result<String, Failure> {
