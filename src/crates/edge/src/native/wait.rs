@@ -17,9 +17,9 @@ use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::level::Level;
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use distribkv_shard::route::wait::Wake;
-use distribkv_state::kv::{Query, QueryAnswer};
+use distribkv_state::kv::{Query, QueryAnswer, ScanKeys};
 use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
@@ -107,15 +107,12 @@ async fn answer<E: Env, S: Store>(
             env.sleep(until.since(began)).await;
             Wake::Changed
         };
-        let patience = match or(scope.store().wait_for_key(shard, waiting.key.clone(), known), over).await {
-            Wake::Changed => scope.limits().deadline_default,
-            // If this node is cut off, the client has to use another.
-            Wake::Lost => scope.options().etcd.election_timeout,
-            Wake::Full => return Err(Status::overloaded("the shard's leader has no memory for more waits")),
-        };
-        let (now, is_last) = (env.now(), env.now() >= until);
-        let reading = waiting.read((!is_last).then_some(known), deadline.min(now + patience));
-        if let Some(frame) = Box::pin(reading).await? {
+        let wake = or(scope.store().wait_for_key(shard, waiting.key.clone(), known), over).await;
+        if wake == Wake::Full {
+            return Err(Status::overloaded("the shard's leader has no memory for more waits"));
+        }
+        let known = (env.now() < until).then_some(known);
+        if let Some(frame) = Box::pin(waiting.read(wake, known, deadline.min(scope.deadline(None)))).await? {
             return Ok(frame);
         }
         env.sleep((began + ROUND_TIME_MIN).min(until).since(env.now())).await;
@@ -163,28 +160,35 @@ impl<E: Env, S: Store> Waiting<'_, E, S> {
         }
     }
 
-    fn request(&self) -> ShardRequest {
-        let query = Query::Get { key: self.key.clone() };
+    fn request(&self, query: Query) -> ShardRequest {
         let request = Request::Query { query, consistency: Consistency::Linearizable };
         ShardRequest { shard: self.shard, request }
     }
 
     /// Returns the encoded answer, or `None` if the key has the mod revision `known`.
-    async fn read(&self, known: Option<Revision>, deadline: Instant) -> Result<Option<Bytes>, Status> {
-        let Self { scope, budget, caller, .. } = *self;
-        let late = async {
-            scope.env().sleep(deadline.since(scope.env().now())).await;
-            None
-        };
-        let _turn = or(async { self.turns.acquire().await.ok() }, late).await.ok_or_else(no_leader)?;
-        let answered = match call_checked(scope, budget, caller, self.request(), deadline).await {
-            // It need not be the client's deadline.
-            Err(status) if status.code() == Code::DeadlineExceeded => return Err(no_leader()),
-            outcome => outcome?,
-        };
-        if let Body::Query(QueryAnswer::Get(kv)) = &answered.body
-            && known == Some(kv.as_ref().map_or(Revision(0), |kv| kv.mod_revision))
-        {
+    async fn read(
+        &self,
+        wake: Wake,
+        known: Option<Revision>,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, Status> {
+        let Self { scope, budget, .. } = *self;
+        let turn = or(async { self.turns.acquire().await.ok() }, self.lacks_leader(deadline)).await;
+        let turn = turn.ok_or_else(no_leader)?;
+        // Most keys have not changed with their leader, so this reads no value. If this node is cut off, its
+        // client has to learn that soon.
+        if wake == Wake::Lost && known.is_some() {
+            let head = Query::Ttl { key: self.key.clone(), part: ScanKeys::KeysOnly };
+            let soon = scope.env().now() + scope.options().etcd.election_timeout;
+            if mod_revision_of(&self.call(head, deadline.min(soon)).await?) == known {
+                return Ok(None);
+            }
+        }
+        let get = Query::Get { key: self.key.clone() };
+        let answered = self.call(get.clone(), deadline).await?;
+        // A client that does not read must not delay the others.
+        drop(turn);
+        if known.is_some() && mod_revision_of(&answered) == known {
             return Ok(None);
         }
         if has_room(scope, budget, &answered)? {
@@ -192,9 +196,33 @@ impl<E: Env, S: Store> Waiting<'_, E, S> {
         }
         let bytes = answered.weight();
         drop(answered);
-        let (answered, _reserved) = read_when_free(scope, budget, self.request(), bytes, deadline).await?;
+        let (answered, _reserved) = read_when_free(scope, budget, self.request(get), bytes, deadline).await?;
         encode_answer(scope, ShardCall::Get, answered).map(Some)
     }
+
+    /// Ends at the deadline, or after an election timeout if the shard has no known leader then.
+    async fn lacks_leader<T>(&self, deadline: Instant) -> Option<T> {
+        let (env, election) = (self.scope.env(), self.scope.options().etcd.election_timeout);
+        loop {
+            env.sleep(election.min(deadline.since(env.now()))).await;
+            if env.now() >= deadline || self.scope.store().leader(self.shard).leader.is_none() {
+                return None;
+            }
+        }
+    }
+
+    async fn call(&self, query: Query, deadline: Instant) -> Result<Answered, Status> {
+        match call_checked(self.scope, self.budget, self.caller, self.request(query), deadline).await {
+            // It need not be the client's deadline.
+            Err(status) if status.code() == Code::DeadlineExceeded => Err(no_leader()),
+            outcome => outcome,
+        }
+    }
+}
+
+fn mod_revision_of(answered: &Answered) -> Option<Revision> {
+    let Body::Query(QueryAnswer::Get(kv) | QueryAnswer::Ttl { kv, .. }) = &answered.body else { return None };
+    Some(kv.as_ref().map_or(Revision(0), |kv| kv.mod_revision))
 }
 
 fn no_leader() -> Status {

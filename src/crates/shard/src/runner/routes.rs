@@ -372,6 +372,7 @@ impl Routes {
         match parcel {
             Parcel::Reply(_) => true,
             _ if free == 0 => false,
+            _ if is_dispensable(parcel) => free > self.inbox.len(),
             Parcel::Call(call) if free < self.inbox.len() && call.shard.0 >= self.config.layout.groups() => {
                 let own = self.late_calls.entry(call.shard).or_default();
                 *own += 1;
@@ -410,7 +411,11 @@ impl Routes {
             }
             MeshItem::SnapshotAsk(_) | MeshItem::SnapshotReply { .. } | MeshItem::TableDamaged { .. } => true,
         };
-        if always_fits || queue.len() < MESH_ITEMS_MAX {
+        let items_max = match &item {
+            MeshItem::Parcel(parcel) if is_dispensable(parcel) => MESH_ITEMS_MAX / 2,
+            _ => MESH_ITEMS_MAX,
+        };
+        if always_fits || queue.len() < items_max {
             queue.push_back(item);
             return;
         }
@@ -428,4 +433,10 @@ impl Routes {
             let _ = self.links.push(call.id.node, Parcel::Reply(Reply { id: call.id, outcome }));
         }
     }
+}
+
+/// Whether a parcel gets only the first half of a queue. Waits come and go in masses, and their lists repair a
+/// loss.
+fn is_dispensable(parcel: &Parcel) -> bool {
+    matches!(parcel, Parcel::Wait(WaitMessage { kind: WaitKind::Add { .. } | WaitKind::Remove(_), .. }))
 }

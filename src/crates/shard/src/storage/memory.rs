@@ -26,20 +26,20 @@ use crate::share::Share;
 use crate::storage::group::AnswerShare;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
-use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_rate};
+use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, WaiterMemory, divide_by_rate};
 use crate::storage::unflushed::{Changes, Unflushed};
 
 /// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
 const MEMTABLE_SHARE: usize = 4;
 const ENTRY_SHARE: usize = 8;
-/// The same for the waits for keys that its leaders keep.
-const WAITER_SHARE: usize = 8;
 /// The same for the bulk deletes in its memtables, and their least budget.
 const BULK_SHARE: usize = 8;
 const BULK_BYTES_MIN: usize = 2 << 20;
 /// The leases of a node take at most this fraction of the budget. Each keyspace may have the second size.
 const LEASE_SHARE: usize = 2;
 const LEASE_BYTES_MIN: usize = 32 << 10;
+/// The waits for keys that the leaders of a node keep take at most this fraction of the budget.
+const WAITER_SHARE: usize = 8;
 /// The shards divide this fraction of the budget for the large answers that their sessions store.
 const STORED_ANSWER_SHARE: usize = 8;
 /// The cores divide this fraction of the budget for unwritten entries of followers. Each gets one window.
@@ -70,8 +70,9 @@ pub struct MemoryBudget {
     bytes: usize,
     /// The use of each core.
     used: Arc<[AtomicUsize]>,
-    /// The part of it that leases take.
+    /// The parts of it that leases, and the waits for keys take.
     leases: Arc<[AtomicUsize]>,
+    waiters: Arc<[AtomicUsize]>,
     /// See [`AnswerShare::excess`].
     answer_excess: Arc<AtomicUsize>,
     /// The part that the caches leave to the rest of the process.
@@ -93,6 +94,7 @@ impl MemoryBudget {
             bytes,
             used: zeros(),
             leases: zeros(),
+            waiters: zeros(),
             unflushed: Arc::new(Unflushed::new(bytes)),
             answer_excess: Arc::default(),
             withheld: Arc::default(),
@@ -140,7 +142,6 @@ impl MemoryBudget {
             memtables: (of_core / MEMTABLE_SHARE).max(self.scaled(changes)),
             bulk: (of_core / BULK_SHARE).max(self.scaled(BULK_BYTES_MIN)),
             entries: (of_core / ENTRY_SHARE).max(self.scaled(config.limits.cache_bytes_max)),
-            waiters: of_core / WAITER_SHARE,
             // Small settings keep the windows small, so that values are collected with little data.
             windows_min: self.scaled(WINDOW_BYTES_MIN.min(changes)),
             windows_max: self.scaled(self.bytes / WINDOW_SHARE_MAX),
@@ -160,6 +161,13 @@ impl MemoryBudget {
         share.get_or_insert_with(new).bytes = excess_max / shards as usize;
     }
 
+    /// Gives the waits for keys on a core the memory that the other cores leave.
+    fn share_waiters(&self, own: &WaiterMemory, core: CoreId) {
+        self.waiters[core.0 as usize].store(own.bytes.get(), Ordering::Relaxed);
+        let total: usize = self.waiters.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
+        own.bytes_max.set((self.bytes / WAITER_SHARE).saturating_sub(total - own.bytes.get()));
+    }
+
     /// Publishes the use of a core. Returns the most that it may use.
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
@@ -174,7 +182,6 @@ struct CoreLimits {
     memtables: usize,
     bulk: usize,
     entries: usize,
-    waiters: usize,
     windows_min: usize,
     windows_max: usize,
     cache_min: usize,
@@ -264,7 +271,7 @@ impl CoreMemory {
             budget: Some(budget_of(limits.memtables)),
             bulk_budget: Some(budget_of(limits.bulk)),
         });
-        waiters.bytes_max.set(limits.waiters);
+        budget.share_waiters(waiters, config.core());
         let mut used = share_entries(groups, limits.entries, config, now) + waiters.bytes.get();
         if budget.withheld.load(Ordering::Relaxed) > 0 {
             // A follower's unapplied entries have no limit of their own, and the log has them too.

@@ -123,17 +123,20 @@ impl Waiters {
 
     fn remove(&mut self, id: Id, cx: &Context<'_, '_>) {
         let Some(Waiter { key, .. }) = self.by_id.remove(&id) else { return };
-        if let Some(memory) = cx.storage.waiter_memory() {
-            memory.release(WAIT_BYTES + key.len());
-        }
+        release(&key, 1, cx);
         let awaited = self.by_key.get_mut(&key).expect("each wait has its key");
         awaited.ids.remove(&id);
         if awaited.ids.is_empty() {
-            self.set_deadline(&key, None);
-            self.by_key.remove(&key);
-            self.unchecked.remove(&key);
-            self.cold.remove(&key);
+            self.remove_key(&key);
         }
+    }
+
+    /// Returns the waits of the key, which the caller has to remove.
+    fn remove_key(&mut self, key: &Bytes) -> BTreeSet<Id> {
+        self.set_deadline(key, None);
+        self.unchecked.remove(key);
+        self.cold.remove(key);
+        self.by_key.remove(key).map(|awaited| awaited.ids).unwrap_or_default()
     }
 
     /// Notes the awaited keys that an applied command may have changed.
@@ -163,16 +166,28 @@ impl Waiters {
         self.check_cold(state, &mut changed, cx);
         let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= state.clock_ms());
         changed.extend(expired.map(|(_, key)| key.clone()));
-        let ids = changed.iter().flat_map(|key| &self.by_key[key].ids).copied().collect();
-        self.wake(ids, Wake::Changed, cx);
+        let mut woken = Vec::new();
+        for key in &changed {
+            let ids = self.remove_key(key);
+            release(key, ids.len(), cx);
+            woken.extend(ids);
+        }
+        for id in &woken {
+            self.by_id.remove(id);
+        }
+        wake(woken, Wake::Changed, cx);
 
         let (now, election) = (cx.turn.now, cx.turn.config.times.election());
         if now >= self.sweep_at {
             self.sweep_at = now + election;
             let is_unlisted =
                 |waiter: &Waiter| now.since(waiter.listed_at) > election * UNLISTED_TIMEOUTS_MAX;
-            let ids = self.by_id.iter().filter(|(_, it)| is_unlisted(it)).map(|(id, _)| *id).collect();
-            self.wake(ids, Wake::Lost, cx);
+            let ids: Vec<Id> =
+                self.by_id.iter().filter(|(_, it)| is_unlisted(it)).map(|(id, _)| *id).collect();
+            for id in &ids {
+                self.remove(*id, cx);
+            }
+            wake(ids, Wake::Lost, cx);
         }
     }
 
@@ -243,19 +258,26 @@ impl Waiters {
     }
 
     pub(super) fn end_all(&mut self, cx: &mut Context<'_, '_>) {
-        self.wake(self.by_id.keys().copied().collect(), Wake::Lost, cx);
-        // A load that has found damage returns no blocks.
-        *self = Self::default();
+        // That ends a load too, because one that has found damage returns no blocks.
+        let Self { by_id, by_key, .. } = std::mem::take(self);
+        for (key, awaited) in &by_key {
+            release(key, awaited.ids.len(), cx);
+        }
+        wake(by_id.into_keys().collect(), Wake::Lost, cx);
     }
+}
 
-    fn wake(&mut self, mut ids: Vec<Id>, cause: Wake, cx: &mut Context<'_, '_>) {
-        ids.sort_unstable();
-        for part in ids.chunk_by(|a, b| a.0 == b.0).flat_map(|of_origin| of_origin.chunks(NUMBERS_MAX)) {
-            send(cx.shard, part[0].0, cause, part.iter().map(|(_, number)| *number).collect(), cx.turn);
-        }
-        for id in ids {
-            self.remove(id, cx);
-        }
+/// Releases the memory of this number of waits for a key.
+fn release(key: &[u8], waits: usize, cx: &Context<'_, '_>) {
+    if let Some(memory) = cx.storage.waiter_memory() {
+        memory.release(waits * (WAIT_BYTES + key.len()));
+    }
+}
+
+fn wake(mut ids: Vec<Id>, cause: Wake, cx: &mut Context<'_, '_>) {
+    ids.sort_unstable();
+    for part in ids.chunk_by(|a, b| a.0 == b.0).flat_map(|of_origin| of_origin.chunks(NUMBERS_MAX)) {
+        send(cx.shard, part[0].0, cause, part.iter().map(|(_, number)| *number).collect(), cx.turn);
     }
 }
 
