@@ -184,7 +184,16 @@ impl Channels {
             entry.wait_links.push((entry.link.sibling(), Arc::default()));
         }
         let (link, place) = entry.wait_links.get(at)?.clone();
+        // The links of an earlier peak would keep their connections.
+        entry.wait_links.retain(|(_, places)| Arc::strong_count(places) > 1);
         Some((self.channel(entry, &link, Scope::Cluster, None), link, place))
+    }
+
+    /// Keeps further waits off a link that has lost one.
+    pub(super) fn drop_wait_link(&self, address: &str, link: &Arc<Link>) {
+        if let Some(entry) = self.by_address.lock().unwrap_or_else(PoisonError::into_inner).get_mut(address) {
+            entry.wait_links.retain(|(other, _)| !Arc::ptr_eq(other, link));
+        }
     }
 
     fn channel(&self, entry: &Entry, link: &Arc<Link>, scope: Scope, shard: Option<ShardId>) -> UserChannel {

@@ -273,10 +273,6 @@ impl Link {
         self.replace(connection, || State::Closed);
     }
 
-    pub(crate) fn discard_current(&self) {
-        *lock(&self.state) = State::Closed;
-    }
-
     /// Changes the state if this connection is the current one, and returns whether it was.
     fn replace(&self, connection: &Arc<Connection>, next: impl FnOnce() -> State) -> bool {
         let mut state = lock(&self.state);

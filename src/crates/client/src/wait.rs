@@ -111,7 +111,7 @@ impl Clerk {
             Some(Err(status)) if status.code() == Code::Unimplemented => {
                 *lock(&shared.polls_until) = Some(Instant::now() + POLLING_TIME);
             }
-            _ if began.elapsed() >= limit => link.discard_current(),
+            _ if began.elapsed() >= limit => self.channels.drop_wait_link(&address, &link),
             _ => {}
         }
         None

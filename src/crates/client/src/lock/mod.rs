@@ -57,29 +57,29 @@ impl Clerk {
     pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
         let key = key.into();
         check_ttl(ttl)?;
-        let mut queue = Some(Queue::new(self, &key, &counter_of(&key)?));
+        let mut queue = Queue::new(self, &key, &counter_of(&key)?);
         let (mut unsettled, mut pauses) = (None, Pauses::default());
         loop {
             // A claim with an unknown outcome may block the lock, so it is settled without a wait.
-            if let Some(usable) = &mut queue
-                && !unsettled.as_ref().is_some_and(|claim: &OwnedClaim| claim.needs_freeing())
-                && usable.wait_for_turn().await.is_err()
-            {
-                queue = None;
+            if let Some(claim) = unsettled.as_ref().filter(|claim: &&OwnedClaim| claim.needs_freeing()) {
+                match claim.free().await {
+                    Ok(_) => {}
+                    Err(error) if error.is_transient() => pauses.next().await,
+                    Err(error) => return Err(error.into()),
+                }
+                continue;
             }
-            let entry = queue.as_ref().and_then(Queue::entry);
-            match attempt(self, &key, ttl, entry.clone(), &mut unsettled).await {
+            queue.wait_for_turn().await;
+            match attempt(self, &key, ttl, queue.entry(), &mut unsettled).await {
                 Ok(lock) => {
-                    if let Some(queue) = queue {
-                        queue.finish();
-                    }
+                    queue.finish();
                     return Ok(lock);
                 }
-                Err(LockError::Busy) if queue.is_some() => {}
+                Err(LockError::Busy) if !queue.polls() => {}
                 Err(LockError::Busy) => pauses.next().await,
                 Err(LockError::Call(error)) if error.is_transient() => pauses.next().await,
                 // The entry may be the cause.
-                Err(LockError::Call(_)) if entry.is_some() => queue = None,
+                Err(LockError::Call(_)) if queue.entry().is_some() => queue.leave(),
                 Err(error) => return Err(error),
             }
         }
@@ -103,7 +103,7 @@ fn check_ttl(ttl: Duration) -> Result<(), LockError> {
     if is_valid { Ok(()) } else { Err(LockError::Invalid("its time to live must be 1 s to 24 h")) }
 }
 
-/// `unsettled` passes the claim of a failed attempt to the next one.
+/// `unsettled` gets the claim of a failed attempt, which has to be freed before the next one.
 async fn attempt(
     clerk: &Clerk,
     key: &[u8],
@@ -111,9 +111,6 @@ async fn attempt(
     entry: Option<Bytes>,
     unsettled: &mut Option<OwnedClaim>,
 ) -> Result<Lock, LockError> {
-    if let Some(earlier) = unsettled {
-        earlier.free().await?;
-    }
     let (claim, request) = Claim::prepare(clerk, key, ttl, entry).await?;
     let claim = OwnedClaim::new(claim);
     let lease = Arc::new(Lease::new(ttl, Stopwatch::start(), clerk.shared().clock_steps.clone()));

@@ -8,17 +8,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::wait::{PAUSE_MAX, Pauses, random};
-use crate::wire::v1::{KeyValue, ScanRequest};
+use crate::wire::v1::{Condition, KeyValue, Operation, ScanRequest, TxnRequest};
 use crate::{Clerk, Error, Writes, range_of_prefix};
 
 const ENTRY_TTL: Duration = Duration::from_secs(2);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The times between two attempts of a waiter that is not first. They are random, so that they do not
-/// coincide with the handovers.
-const OUT_OF_TURN_MS: std::ops::Range<u64> = 3000..4000;
-
-/// The waiter has to poll instead.
-pub(super) struct Unusable;
+/// The time between two looks at the lock, for a waiter that is not first.
+const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+/// The time for which a waiter polls after it has found the queue unusable.
+const POLLING_TIME: Duration = Duration::from_secs(10);
 
 enum Step {
     Attempt,
@@ -30,8 +28,10 @@ enum Step {
 pub(super) struct Queue {
     clerk: Clerk,
     key: Bytes,
+    counter: Vec<u8>,
     prefix: Vec<u8>,
     entry: Option<Entry>,
+    polls_until: Instant,
     has_attempted: bool,
 }
 
@@ -42,7 +42,9 @@ struct Entry {
     /// `None`: it was not stored yet.
     renewed_at: Option<Instant>,
     is_first: bool,
-    attempt_at: Instant,
+    look_at: Instant,
+    /// The mod revision of the counter, if the last look has found the lock free.
+    free_at: Option<u64>,
     /// `None`: a claim has deleted it.
     runtime: Option<tokio::runtime::Handle>,
     process: u32,
@@ -55,7 +57,9 @@ impl Queue {
             clerk: clerk.with_writes(Writes::ExactlyOnce),
             key: Bytes::copy_from_slice(key),
             prefix: [counter, b"/queue/"].concat(),
+            counter: counter.to_vec(),
             entry: None,
+            polls_until: Instant::now(),
             has_attempted: false,
         }
     }
@@ -72,22 +76,28 @@ impl Queue {
         }
     }
 
+    /// Whether the waiter has left the queue, and has to pause between its attempts.
+    pub(super) fn polls(&self) -> bool {
+        Instant::now() < self.polls_until
+    }
+
+    pub(super) fn leave(&mut self) {
+        (self.entry, self.polls_until) = (None, Instant::now() + POLLING_TIME);
+    }
+
     /// Returns when the next attempt is due.
-    pub(super) async fn wait_for_turn(&mut self) -> Result<(), Unusable> {
+    pub(super) async fn wait_for_turn(&mut self) {
         let mut pauses = Pauses::default();
-        while !self.clerk.polls() {
-            match self.step().await {
-                Ok(Step::Attempt) => {
-                    self.has_attempted = true;
-                    return Ok(());
-                }
+        while !self.polls() {
+            match if self.clerk.polls() { Ok(Step::Leave) } else { self.step().await } {
+                Ok(Step::Attempt) => break,
                 Ok(Step::Repeat) => pauses = Pauses::default(),
                 Ok(Step::Pause) => pauses.next().await,
                 Err(error) if error.is_transient() => pauses.next().await,
-                Ok(Step::Leave) | Err(_) => break,
+                Ok(Step::Leave) | Err(_) => self.leave(),
             }
         }
-        Err(Unusable)
+        self.has_attempted = true;
     }
 
     async fn step(&mut self) -> Result<Step, Error> {
@@ -100,8 +110,8 @@ impl Queue {
         }
         if entry.is_first {
             awaited = self.clerk.get(self.key.clone()).await?.kv;
-        } else if Instant::now() >= entry.attempt_at {
-            entry.attempt_at = next_attempt_out_of_turn();
+        } else if Instant::now() >= entry.look_at && entry.finds_lock_unused(&self.key, &self.counter).await?
+        {
             return Ok(Step::Attempt);
         }
         let Some(awaited) = awaited else { return Ok(Step::Attempt) };
@@ -129,7 +139,8 @@ impl Queue {
             key: [&self.prefix, format!("{place:016x}-{:016x}", random()).as_bytes()].concat().into(),
             renewed_at: None,
             is_first: false,
-            attempt_at: next_attempt_out_of_turn(),
+            look_at: Instant::now() + LOOK_INTERVAL,
+            free_at: None,
             runtime: Some(tokio::runtime::Handle::current()),
             process: std::process::id(),
         });
@@ -138,6 +149,15 @@ impl Queue {
 }
 
 impl Entry {
+    /// Whether the lock has been free since the last look.
+    async fn finds_lock_unused(&mut self, key: &[u8], counter: &[u8]) -> Result<bool, Error> {
+        let look = TxnRequest::when([Condition::absent(key)]).then([Operation::get(counter)]);
+        let counter = self.clerk.txn(look).await?.results.pop();
+        let free_at = counter.map(|it| it.found().map_or(0, |kv| kv.mod_revision));
+        self.look_at = Instant::now() + LOOK_INTERVAL;
+        Ok(std::mem::replace(&mut self.free_at, free_at) == free_at && free_at.is_some())
+    }
+
     /// Returns the time of the next renewal.
     async fn renew_if_due(&mut self) -> Result<Instant, Error> {
         let now = Instant::now();
@@ -175,9 +195,4 @@ fn place_of(name: &[u8]) -> Option<u64> {
     let is_hex =
         |it: &str| it.len() == 16 && it.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     u64::from_str_radix(place, 16).ok().filter(|_| is_hex(place) && is_hex(random))
-}
-
-fn next_attempt_out_of_turn() -> Instant {
-    let spread = OUT_OF_TURN_MS.end - OUT_OF_TURN_MS.start;
-    Instant::now() + Duration::from_millis(OUT_OF_TURN_MS.start + random() % spread)
 }
