@@ -75,7 +75,7 @@ const OF_STREAMS: [(&str, u64); 1] = [("ClerkDeniesUnansweredItem", 0)];
 const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed", 1)];
 
 const OF_WAITS: [(&str, u64); PlantedBug::WAITS.len()] =
-    [("ShortenedDeadlineMissed", 0), ("LostWakeUpNotRepeated", 6)];
+    [("ShortenedDeadlineMissed", 2), ("LostWakeUpNotRepeated", 6)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
