@@ -107,6 +107,7 @@ type lockContender struct {
 	store     lockStore
 	key       string
 	ttl       time.Duration
+	period    time.Duration // of the queue; zero means lockPeriod
 	queue     lockQueue
 	holder    KeyValue   // the lock's key, if the latest attempt has read it
 	unsettled *lockClaim // a claim without a holder, which may be stored now or later
@@ -132,14 +133,11 @@ func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.queue = newLockQueue(c.clerk, c.key, counter)
+	c.queue = newLockQueue(c.clerk, c.key, counter, cmp.Or(c.period, lockPeriod))
 	var poll pollPause
 	var last error
 	for {
-		lock, err := (*Lock)(nil), ErrLockBusy
-		if c.queue.isTurn(ctx) {
-			lock, err = c.attempt(ctx)
-		}
+		lock, err := c.attemptInTurn(ctx)
 		if !lockMayRetry(err) {
 			if c.queue.entry == "" {
 				return lock, err
@@ -163,13 +161,21 @@ func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
 	}
 }
 
-func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
+// attemptInTurn first frees an unsettled claim, which may block the waiters ahead.
+func (c *lockContender) attemptInTurn(ctx context.Context) (*Lock, error) {
 	if c.unsettled != nil {
 		if _, err := c.unsettled.free(ctx); err != nil {
 			return nil, err
 		}
 		c.unsettled = nil
 	}
+	if !c.queue.isTurn(ctx) {
+		return nil, ErrLockBusy
+	}
+	return c.attempt(ctx)
+}
+
+func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 	claim, txn, err := c.prepare(ctx)
 	if err != nil {
 		return nil, err

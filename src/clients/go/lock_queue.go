@@ -14,12 +14,14 @@ import (
 )
 
 const (
-	lockEntryTTL     = 2 * time.Second
-	lockEntryRenewal = time.Second
-	// lockLookPause is the time between two looks at the lock, for a waiter that is not first.
-	lockLookPause = 3 * time.Second
-	// lockPollingTime is the time for which a waiter polls after it has left the queue.
-	lockPollingTime = 10 * time.Second
+	// lockPeriod is the time between two renewals of an entry.
+	lockPeriod = time.Second
+	// lockEntryPeriods is the time to live of an entry.
+	lockEntryPeriods = 2
+	// lockLookPeriods is the time between two looks at the lock, for a waiter that is not first.
+	lockLookPeriods = 3
+	// lockPollingPeriods is the time for which a waiter polls after it has left the queue.
+	lockPollingPeriods = 10
 )
 
 var (
@@ -33,8 +35,9 @@ type lockQueue struct {
 	clerk     *Clerk
 	key       string
 	counter   string
-	entry     string   // the waiter's key, which may be stored; empty before it joins
-	ahead     KeyValue // the entry of the previous waiter
+	period    time.Duration // the unit of all times of the queue
+	entry     string        // the waiter's key, which may be stored; empty before it joins
+	ahead     KeyValue      // the entry of the previous waiter
 	isFirst   bool
 	wasBusy   bool // an attempt without an entry has failed
 	hasFailed bool // the latest refresh
@@ -44,9 +47,12 @@ type lockQueue struct {
 	joinAt    time.Time // the waiter polls until then
 }
 
-func newLockQueue(clerk *Clerk, key, counter string) lockQueue {
-	return lockQueue{clerk: clerk, key: key, counter: counter, lookAt: time.Now().Add(lockLookPause)}
+func newLockQueue(clerk *Clerk, key, counter string, period time.Duration) lockQueue {
+	lookAt := time.Now().Add(lockLookPeriods * period)
+	return lockQueue{clerk: clerk, key: key, counter: counter, period: period, lookAt: lookAt}
 }
+
+func (q *lockQueue) entryTTL() time.Duration { return lockEntryPeriods * q.period }
 
 func (q *lockQueue) prefix() string { return q.counter + "/queue/" }
 
@@ -57,8 +63,8 @@ func (q *lockQueue) leave() {
 	if q.entry != "" {
 		go q.clerk.Delete(context.Background(), q.entry)
 	}
-	*q = newLockQueue(q.clerk, q.key, q.counter)
-	q.joinAt = time.Now().Add(lockPollingTime)
+	*q = newLockQueue(q.clerk, q.key, q.counter, q.period)
+	q.joinAt = time.Now().Add(lockPollingPeriods * q.period)
 }
 
 // isTurn updates the waiter's position, and reports whether it should make an attempt now.
@@ -79,11 +85,11 @@ func (q *lockQueue) findsLockUnused(ctx context.Context) bool {
 	if time.Now().Before(q.lookAt) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, lockEntryRenewal)
+	ctx, cancel := context.WithTimeout(ctx, q.period)
 	defer cancel()
 	read, err := q.clerk.Txn(ctx, Txn{If: []Condition{Absent(q.key)}, Then: []Op{OpGet(q.counter)}})
 	before := q.freeAt
-	q.freeAt, q.lookAt = nil, time.Now().Add(lockLookPause)
+	q.freeAt, q.lookAt = nil, time.Now().Add(lockLookPeriods*q.period)
 	if err != nil || !read.Succeeded {
 		// The attempt reports a lasting error.
 		return err != nil && !lockMayRetry(err)
@@ -97,7 +103,7 @@ func (q *lockQueue) refresh(ctx context.Context) error {
 		return errLockQueueUnusable
 	}
 	// A node may throttle scans, which must not block the lock.
-	ctx, cancel := context.WithTimeout(ctx, lockEntryTTL)
+	ctx, cancel := context.WithTimeout(ctx, q.entryTTL())
 	defer cancel()
 	if q.entry == "" {
 		return q.join(ctx)
@@ -128,18 +134,18 @@ func (q *lockQueue) join(ctx context.Context) error {
 		place--
 	}
 	q.entry = fmt.Sprintf("%s%016x-%016x", q.prefix(), place, rand.Uint64())
-	q.renewAt = time.Now().Add(lockEntryRenewal)
-	if _, err := q.clerk.Put(ctx, q.entry, nil, WithTTL(lockEntryTTL)); err != nil {
+	q.renewAt = time.Now().Add(q.period)
+	if _, err := q.clerk.Put(ctx, q.entry, nil, WithTTL(q.entryTTL())); err != nil {
 		return err
 	}
 	return q.findAhead(ctx)
 }
 
 func (q *lockQueue) renew(ctx context.Context) error {
-	q.renewAt = time.Now().Add(lockEntryRenewal)
-	exists, err := q.clerk.SetTTL(ctx, q.entry, lockEntryTTL)
+	q.renewAt = time.Now().Add(q.period)
+	exists, err := q.clerk.SetTTL(ctx, q.entry, q.entryTTL())
 	if err == nil && !exists {
-		_, err = q.clerk.Put(ctx, q.entry, nil, WithTTL(lockEntryTTL))
+		_, err = q.clerk.Put(ctx, q.entry, nil, WithTTL(q.entryTTL()))
 	}
 	return err
 }

@@ -24,7 +24,9 @@ func (l lockTest) awaitEntries(count int) (entries []string) {
 // startWaiter appends a mark to the log of the lock when it holds it.
 func (l lockTest) startWaiter(ctx context.Context, mark string) <-chan error {
 	return async(func() error {
-		lock, err := l.clerk.Lock(ctx, l.key, time.Hour)
+		contender := l.contender()
+		defer contender.leave()
+		lock, err := contender.wait(ctx)
 		if err != nil {
 			return err
 		}
@@ -35,27 +37,44 @@ func (l lockTest) startWaiter(ctx context.Context, mark string) <-chan error {
 
 func TestLockHolderThatReturnsStarvesNoWaiter(t *testing.T) {
 	l, ctx := newLockTest(t)
+	l.period = time.Hour
 	lock := l.acquire()
 	var waiters []<-chan error
 	for range 8 {
 		waiters = append(waiters, l.startWaiter(ctx, "x"))
 	}
-	// A waiter that arrives late, or whose entry expires on a busy host, may need a further round.
-	for range 3 {
-		time.Sleep(time.Second)
-		wantError(t, lock.Release(ctx), nil)
-		lock = l.acquire()
-	}
+	l.awaitEntries(8)
+	wantError(t, lock.Release(ctx), nil)
+	l.acquire()
+	want(t, l.entries(), nil)
 	want(t, string(l.do(OpGet(l.key+"/log")).KV.Value), "xxxxxxxx")
 	for _, waiter := range waiters {
 		wantError(t, <-waiter, nil)
 	}
 }
 
-// queueOf returns the queue of a waiter that has found the lock busy, and makes no attempt out of turn.
+func TestLockWaiterFreesItsLostClaimBeforeItsTurn(t *testing.T) {
+	l, ctx := newLockTest(t)
+	l.period = time.Hour
+	ahead := l.queueOf()
+	contender := l.contender(func(send func() error) error {
+		defer ahead.isTurn(ctx)
+		return lockLoseAnswer(send)
+	})
+	waiter := async(func() error { _, err := contender.wait(ctx); return err })
+	l.awaitEntries(2)
+	eventually(t, func() bool { return openWaits(l.clerk) == 1 })
+	want(t, l.do(OpGet(l.key)).KV.Exists(), false)
+	// These are the claim and its deletion.
+	want(t, contender.store.(*lockFaulty).writes.Load(), 2)
+	ahead.leave()
+	wantError(t, <-waiter, nil)
+}
+
+// queueOf returns the queue of a waiter that has found the lock busy. None of its times ends during a test.
 func (l lockTest) queueOf() *lockQueue {
-	q := newLockQueue(l.clerk, l.key, l.key+"/token")
-	q.wasBusy, q.lookAt = true, time.Now().Add(time.Hour)
+	q := newLockQueue(l.clerk, l.key, l.key+"/token", time.Hour)
+	q.wasBusy = true
 	return &q
 }
 
@@ -66,8 +85,6 @@ func TestLockQueueGivesTurnsInTheOrderOfArrival(t *testing.T) {
 		q := l.queueOf()
 		want(t, q.isTurn(ctx), i == 0)
 		want(t, strings.HasPrefix(q.entry, fmt.Sprintf("%sfffffffffffffff%x-", l.prefix(), 15-i)), true)
-		l.do(OpRemoveTTL(q.entry))
-		q.renewAt = time.Now().Add(time.Hour)
 		queues = append(queues, q)
 	}
 	for len(queues) > 1 {
@@ -83,9 +100,8 @@ func TestLockQueueGivesTurnsInTheOrderOfArrival(t *testing.T) {
 	// The first waiter does not scan before its next renewal, so it overlooks this entry.
 	l.do(OpPut(l.prefix()+"ffffffffffffffff-0000000000000000", nil))
 	first := queues[0]
-	first.lookAt = time.Now().Add(time.Hour)
 	want(t, first.isTurn(ctx), true)
-	first.renewAt, first.lookAt = time.Now(), time.Now().Add(time.Hour)
+	first.renewAt = time.Now()
 	want(t, first.isTurn(ctx), false)
 }
 
@@ -108,7 +124,7 @@ func TestLockEntryIsRestoredAndEndsWithItsWait(t *testing.T) {
 	l.awaitEntries(1)
 	wantError(t, lock.Release(ctx), nil)
 	wantError(t, <-waiter, nil)
-	want(t, l.entries(), nil)
+	l.awaitEntries(0)
 }
 
 func TestLockIsNotBlockedByAnyKeyInItsQueue(t *testing.T) {
@@ -152,6 +168,7 @@ func TestLockWaiterReturnsToTheQueue(t *testing.T) {
 
 func TestLockLeavesTheQueueAfterARefusedClaim(t *testing.T) {
 	l, ctx := newLockTest(t)
+	l.period = time.Hour
 	lock := l.acquire()
 	contender := l.contender(func(func() error) error { return ErrPermissionDenied })
 	waiter := async(func() error { _, err := contender.wait(ctx); return err })

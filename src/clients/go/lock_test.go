@@ -53,6 +53,8 @@ type lockTest struct {
 	clerk *Clerk
 	do    func(Op) Result
 	key   string
+	// period is that of the queue. With an hour, no delay of the host changes a turn.
+	period time.Duration
 }
 
 func newLockTest(t *testing.T) (lockTest, context.Context) {
@@ -60,12 +62,12 @@ func newLockTest(t *testing.T) (lockTest, context.Context) {
 	clerk, do := realClerk(t)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	t.Cleanup(cancel)
-	return lockTest{t, clerk, do, "locks/{" + rand.Text() + "}"}, ctx
+	return lockTest{t, clerk, do, "locks/{" + rand.Text() + "}", lockPeriod}, ctx
 }
 
 func (l lockTest) contender(faults ...lockFault) *lockContender {
 	store := &lockFaulty{clerk: l.clerk, faults: faults}
-	return &lockContender{clerk: l.clerk, store: store, key: l.key, ttl: time.Hour}
+	return &lockContender{clerk: l.clerk, store: store, key: l.key, ttl: time.Hour, period: l.period}
 }
 
 func (l lockTest) acquire(faults ...lockFault) *Lock {

@@ -155,6 +155,10 @@ func (w *waitConnection) run(ctx context.Context, config *Config) {
 			w.failure = unavailable("%s: a node of another cluster has this address", d.address)
 		}
 	}
+	if w.failure != nil {
+		// Further waits join this connection meanwhile, and so do not dial one after another.
+		sleep(ctx, pollPauseMax)
+	}
 	close(w.dialed)
 	<-ctx.Done()
 }

@@ -108,11 +108,6 @@ func TestEndedWaitCancelsItsCallAndBlamesNoNode(t *testing.T) {
 	want(t, (<-wait).err, context.Canceled)
 	eventually(t, func() bool { return held.Load() == 0 })
 
-	ctx, cancel = context.WithTimeout(t.Context(), 200*time.Millisecond)
-	defer cancel()
-	wantError(t, (<-startWait(ctx, clerk, "a", KeyValue{})).err, context.DeadlineExceeded)
-	eventually(t, func() bool { return held.Load() == 0 })
-
 	wait = startWait(t.Context(), clerk, "a", KeyValue{})
 	eventually(t, func() bool { return held.Load() == 1 })
 	clerk.Close()
@@ -120,6 +115,13 @@ func TestEndedWaitCancelsItsCallAndBlamesNoNode(t *testing.T) {
 	eventually(t, func() bool { return held.Load() == 0 })
 	want(t, log.take(), "")
 	want(t, len(f.received(wire.Cluster_Identify)), 2)
+
+	// On a busy host, this deadline may end the read instead, which the Clerk may log.
+	clerk = newClerk(t, Config{}, f.address)
+	ctx, cancel = context.WithTimeout(t.Context(), 200*time.Millisecond)
+	defer cancel()
+	wantError(t, (<-startWait(ctx, clerk, "a", KeyValue{})).err, context.DeadlineExceeded)
+	eventually(t, func() bool { return held.Load() == 0 })
 }
 
 func TestManyWaitsHaveTheirOwnConnectionsAndOneLogin(t *testing.T) {
@@ -215,6 +217,8 @@ func TestWaitOutlastsAnOutageButNoOtherError(t *testing.T) {
 		want(t, []any{string(kv.Value), err}, []any{"x", nil})
 		break
 	}
+	// A late attempt of the first Clerk must not take this fault.
+	f = newFake(t)
 	f.inject(refuse(codes.PermissionDenied, 0))
 	var errs []error
 	for _, err := range newClerk(t, Config{}, f.address).States(t.Context(), "a") {
@@ -252,6 +256,26 @@ func TestWaitIsNotSentToAnotherCluster(t *testing.T) {
 	})
 	wantChange(t, startWait(t.Context(), clerk, "a", KeyValue{}), "x")
 	want(t, len(f.received(wire.KV_Wait)), 0)
+}
+
+func TestWaitsShareAPauseAfterAFailedDial(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{})
+	// The dial fails, because the fake is not of this route's cluster.
+	route := waitRoute{address: f.address, ip: f.address}
+	start := time.Now()
+	var waiters sync.WaitGroup
+	for range 10 {
+		waiters.Go(func() {
+			for range 3 {
+				clerk.waits.invoke(t.Context(), route, request{wire.KV_Wait, nil, patience}, "")
+			}
+		})
+	}
+	waiters.Wait()
+	dials, elapsed := len(f.received(wire.Cluster_Identify)), time.Since(start)
+	if dials < 3 || dials > int(elapsed/pollPauseMax) {
+		t.Fatalf("got %d dials in %v", dials, elapsed)
+	}
 }
 
 func TestPingsEndAWaitOnASilentConnection(t *testing.T) {
