@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import os
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -17,9 +18,14 @@ from ._operations import Call
 from ._options import Options
 from ._router import Router
 from ._status import NOT_BEGUN, ended, judge, malformed
-from ._timer import LoopTimer
+from ._timer import TICK, Check, Timer
 
 T = TypeVar("T")
+
+# How long a lock's failed or cancelled call waits for its cleanup, and `close` for the blocks of locks.
+# The process or the event loop may end next.
+CLEANUP_WAIT_MAX = 0.5
+CLEANUP_PAUSE = 0.01
 
 
 class AsyncChannel:
@@ -105,10 +111,28 @@ class AsyncNetwork:
         return AsyncChannel(target)
 
 
+class LoopTimer(Timer):
+    """It is no task, so it continues if a program cancels all tasks."""
+
+    def add(self, check: Check) -> None:
+        if not self.checks:
+            _clock.alarm(TICK).add_done_callback(self._run)
+        self.checks[check] = None
+
+    def _run(self, _alarm: object) -> None:
+        try:
+            self._tick()
+        finally:
+            if self.checks:
+                _clock.alarm(TICK).add_done_callback(self._run)
+
+
 class AsyncDriver:
     def __init__(self, options: Options) -> None:
         self.options = options
         self.timer = LoopTimer()
+        # The holders of locks whose `async with` block has not ended.
+        self.entered: WeakSet[object] = WeakSet()
         self._router = Router(options, AsyncNetwork(), makes_offers=False)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
@@ -140,10 +164,15 @@ class AsyncDriver:
         return future
 
     async def close(self) -> None:
-        if self.timer.checks:
+        try:
             # If all tasks were cancelled together, the other ones release their locks first.
-            await asyncio.sleep(0)
-        self._router.is_closed = True
-        # After a fork, the sessions are the parent's.
-        if self._loop and not self._loop.is_closed() and os.getpid() == self._pid:
-            await self.router().close()
+            if self.timer.checks:
+                await asyncio.sleep(0)
+            deadline = monotonic() + CLEANUP_WAIT_MAX
+            while self.entered and monotonic() < deadline:
+                await _clock.sleep(CLEANUP_PAUSE)
+        finally:
+            self._router.is_closed = True
+            # After a fork, the sessions are the parent's.
+            if self._loop and not self._loop.is_closed() and os.getpid() == self._pid:
+                await self.router().close()

@@ -14,12 +14,17 @@ from importlib.util import module_from_spec
 from types import BuiltinFunctionType
 from typing import Any, TypeVar
 
+from ._timer import ThreadTimer
+
 T = TypeVar("T")
 
 # A second instance of the module has its own function objects, also if it is created during a freeze.
 _time: Any = module_from_spec(time.__spec__)
 
 monotonic: Callable[[], float] = _time.monotonic
+
+# Rings the overdue alarms: a freeze that moves a loop's clock backward stops its earlier timers.
+_watchdog = ThreadTimer()
 
 
 def wall() -> float:
@@ -57,7 +62,7 @@ def alarm(delay: float) -> asyncio.Future[None]:
     def ring() -> None:
         if future.done():
             return
-        # The start of a freeze moves the loop's clock, so all its timers expire.
+        # The start of a freeze usually moves the loop's clock forward, so all its timers expire.
         if is_frozen() and (remaining := at - monotonic()) > 0:
             thread = threading.Timer(min(remaining, threading.TIMEOUT_MAX), ring_from_thread)
             thread.daemon = True
@@ -71,7 +76,18 @@ def alarm(delay: float) -> asyncio.Future[None]:
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(ring)
 
-    timer = loop.call_soon(ring) if delay <= 0 or is_frozen() else loop.call_later(delay, ring)
+    def ring_if_due() -> bool:
+        if monotonic() < at:
+            return not (future.done() or loop.is_closed())
+        ring_from_thread()
+        return False
+
+    if delay <= 0 or is_frozen():
+        timer = loop.call_soon(ring)
+    else:
+        timer = loop.call_later(delay, ring)
+        if "freezegun" in sys.modules and not isinstance(loop, Loop):
+            _watchdog.add(ring_if_due)
     future.add_done_callback(lambda _: timer.cancel())
     return future
 

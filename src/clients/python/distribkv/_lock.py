@@ -100,10 +100,16 @@ class AsyncLock(BaseLock):
         async with await distribkv.AsyncLock.acquire(clerk, "jobs/{7}/lock") as lock:
             await lock.put("jobs/{7}/state", "done")
 
-    A cancelled `acquire` or `release` frees the lock in the background.
+    A cancelled `acquire` or `release` frees the lock. It waits up to 1 s for that, and the rest runs in the
+    background.
 
     A lock on `KEY` reserves the key `KEY/token`, which it overwrites, and all keys below `KEY/token/queue/`.
     """
+
+    def __init__(self, holder: Holder, clerk: AsyncClerk) -> None:
+        """Private: call `acquire`."""
+        super().__init__(holder)
+        self._entered = clerk._driver.entered
 
     @classmethod
     async def acquire(
@@ -112,14 +118,18 @@ class AsyncLock(BaseLock):
         """See `Lock.acquire`."""
         if isinstance(clerk, Clerk):
             raise TypeError("a blocking Clerk needs a Lock")
-        return cls(await Contender(TaskDriver(clerk), key, ttl).acquire(wait))
+        return cls(await Contender(TaskDriver(clerk), key, ttl).acquire(wait), clerk)
 
     async def __aenter__(self) -> Self:
         self._holder.entered = self._reference
+        self._entered.add(self._holder)
         return self
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        await self._holder.leave(error)
+        try:
+            await self._holder.leave(error)
+        finally:
+            self._entered.discard(self._holder)
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """See `Lock.wait_lost`."""

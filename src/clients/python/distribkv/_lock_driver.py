@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import threading
 import time
@@ -11,6 +12,7 @@ from typing import ClassVar, Protocol, TypeVar, cast
 
 from . import _clock
 from ._asyncio import AsyncClerk
+from ._asyncio_driver import CLEANUP_WAIT_MAX
 from ._blocking import Clerk
 from ._errors import OutcomeUnknownError, OverloadedError, UnavailableError
 from ._timer import Check
@@ -22,8 +24,6 @@ Work = Callable[[], Coroutine[object, None, None]]
 TRANSIENT = (UnavailableError, OverloadedError, OutcomeUnknownError)
 # Also the longest wait between two clock checks: timers stop while the host is suspended.
 PAUSE_MAX = 0.25
-# How long a failed or cancelled call waits for its cleanup. The process or the event loop may end next.
-CLEANUP_WAIT_MAX = 0.5
 
 
 class Driver(Protocol):
@@ -68,12 +68,6 @@ def finish(coroutine: Coroutine[object, None, T]) -> T:
     except StopIteration as stop:
         return cast(T, stop.value)
     raise AssertionError("a blocking lock has suspended")
-
-
-def start_thread(work: Work) -> threading.Thread:
-    thread = threading.Thread(target=lambda: finish(work()), name="distribkv-lock", daemon=True)
-    thread.start()
-    return thread
 
 
 class ThreadDriver:
@@ -121,16 +115,28 @@ class ThreadDriver:
         self._clerk._driver.timer.add(check)
 
     def spawn(self, work: Work) -> Callable[[], bool]:
+        is_running = True
+
+        def run() -> None:
+            nonlocal is_running
+            try:
+                finish(work())
+            finally:
+                is_running = False
+
         try:
-            return start_thread(work).is_alive
+            # `Thread.start` would wait until the thread gets the GIL. gevent patches this function too.
+            _thread.start_new_thread(run, ())
         except RuntimeError:
             # Python 3.12 starts no thread during the exit. A delay is better than a lost lock.
-            finish(work())
-            return lambda: False
+            run()
+        return lambda: is_running
 
     async def clean_up(self, work: Work) -> None:
+        thread = threading.Thread(target=lambda: finish(work()), name="distribkv-lock", daemon=True)
         with suppress(RuntimeError):
-            start_thread(work).join(CLEANUP_WAIT_MAX)
+            thread.start()
+            thread.join(CLEANUP_WAIT_MAX)
 
 
 class TaskDriver:

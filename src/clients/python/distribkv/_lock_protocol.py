@@ -28,7 +28,7 @@ from ._lock_driver import PAUSE_MAX, TRANSIENT, Driver
 from ._lock_queue import Queue
 from ._operations import seconds_of, to_bytes
 from ._timer import TICK
-from ._types import Append, Condition, Data, Delete, Duration, Get, KeyValue, Put, TxnOperation, TxnResult
+from ._types import Condition, Data, Delete, Duration, Get, KeyValue, Put, TxnOperation, TxnResult
 from ._wire import tag_of
 
 TTL_MIN, TTL_MAX = 1, 86_400
@@ -295,9 +295,9 @@ class Holder:
     async def txn(self, when: Iterable[Condition], then: Iterable[TxnOperation]) -> TxnResult:
         if reason := self.end_reason():
             raise self._lost(reason) from self._renewal_error
-        operations = list(then)
-        self._check_tags(operations)
-        result = await self._driver.txn([self.claim.guard, *when], operations, [Get(self.claim.key)])
+        conditions, operations = [self.claim.guard, *when], list(then)
+        self._check_tags([*conditions, *operations])
+        result = await self._driver.txn(conditions, operations, [Get(self.claim.key)])
         if not result:
             stored = result.results.pop()
             if not isinstance(stored, KeyValue) or stored.value != self.claim.value:
@@ -305,10 +305,10 @@ class Holder:
                 raise self._lost(REMOVED)
         return result
 
-    def _check_tags(self, operations: list[TxnOperation]) -> None:
+    def _check_tags(self, parts: list[Condition | TxnOperation]) -> None:
         """Another tag works only while it happens to have the lock's shard."""
-        written = (to_bytes(it.key) for it in operations if isinstance(it, Put | Append | Delete))
-        if not self._has_warned and any(tag_of(key) != tag_of(self.claim.key) for key in written):
+        keys = (to_bytes(it.key) for it in parts if isinstance(it, Condition | TxnOperation))
+        if not self._has_warned and any(tag_of(key) != tag_of(self.claim.key) for key in keys):
             self._has_warned = True
             _log.foreign_tag()
 

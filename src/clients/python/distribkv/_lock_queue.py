@@ -20,7 +20,7 @@ RENEWAL_PAUSE = 1.0
 PROBE_PAUSE = 3.0
 # How long a waiter polls after it could not use the queue.
 POLL_TIME = 10.0
-# A scan needs all shards, and must not delay a lock whose own shard works.
+# A slow call of the queue must not delay the next attempt for long.
 CALL_TIMEOUT = ENTRY_TTL
 FIRST_PLACE = 2**64 - 1
 ENTRY_NAME = re.compile(rb"[0-9a-f]{16}-[0-9a-f]{16}")

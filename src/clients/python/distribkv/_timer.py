@@ -3,12 +3,12 @@
 It uses no mutex, because a fork or a signal handler can interrupt it anywhere.
 """
 
+import _thread
 import os
 import threading
 import time
 from collections.abc import Callable
-
-from ._clock import alarm
+from contextlib import suppress
 
 # Timers stop while the host is suspended, so each tick reads the clocks.
 TICK = 0.25
@@ -23,8 +23,10 @@ class Timer:
 
     def _tick(self) -> None:
         for check in self.checks.copy():
-            if not check():
-                self.checks.pop(check, None)
+            # The next tick repeats a failed check.
+            with suppress(Exception):
+                if not check():
+                    self.checks.pop(check, None)
 
 
 class ThreadTimer(Timer):
@@ -38,9 +40,19 @@ class ThreadTimer(Timer):
     def add(self, check: Check) -> None:
         self.checks[check] = None
         if os.getpid() not in self._runners:
-            threading.Thread(target=self._run, name="distribkv-lock", daemon=True).start()
+            threading.Thread(target=self._run, name="distribkv-timer", daemon=True).start()
 
     def _run(self) -> None:
+        try:
+            self._tick_while_needed()
+        except BaseException:
+            # gevent has killed the greenlet, or a signal handler has raised in it.
+            if self.checks:
+                with suppress(RuntimeError):
+                    _thread.start_new_thread(self._run, ())
+            raise
+
+    def _tick_while_needed(self) -> None:
         runner = object()
         # The entry is removed before `checks` is read, so a concurrent `add` is seen or starts a thread.
         while self.checks and self._runners.setdefault(pid := os.getpid(), runner) is runner:
@@ -49,19 +61,3 @@ class ThreadTimer(Timer):
                 self._tick()
             finally:
                 del self._runners[pid]
-
-
-class LoopTimer(Timer):
-    """It is no task, so it continues if a program cancels all tasks."""
-
-    def add(self, check: Check) -> None:
-        if not self.checks:
-            alarm(TICK).add_done_callback(self._run)
-        self.checks[check] = None
-
-    def _run(self, _alarm: object) -> None:
-        try:
-            self._tick()
-        finally:
-            if self.checks:
-                alarm(TICK).add_done_callback(self._run)

@@ -11,6 +11,9 @@ import pytest
 
 import distribkv as kv
 
+# The options of a Clerk that a stall of the machine does not disturb.
+PATIENT = {"timeout": 30, "attempt_timeout": 30}
+
 
 @contextmanager
 def local_node(directory, *flags):
@@ -42,7 +45,7 @@ def address(tmp_path_factory):
 
 @pytest.fixture
 def clerk(address):
-    with kv.Clerk(address, timeout=30) as clerk:
+    with kv.Clerk(address, **PATIENT) as clerk:
         yield clerk
 
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import distribkv as kv
-from conftest import local_node
-from distribkv import _lock_driver, _lock_protocol
+from conftest import PATIENT, local_node
+from distribkv import _asyncio_driver, _lock_driver, _lock_protocol
 
 HOUR, PATIENCE = 3600, 30
 
@@ -104,7 +104,7 @@ def test_holders_exclude_each_other_and_their_tokens_rise(clerk, key):
         list(pool.map(hold, range(12)))
     tokens = list(map(int, clerk.get(log).text.split()))
     assert len(tokens) == 12 and tokens == sorted(set(tokens))
-    eventually(lambda: all(thread.name != "distribkv-lock" for thread in threading.enumerate()))
+    eventually(lambda: all(not thread.name.startswith("distribkv") for thread in threading.enumerate()))
 
 
 def test_a_wait_ends_and_a_dropped_lock_stays(clerk, key, clock):
@@ -286,15 +286,38 @@ def test_idle_locks_share_a_thread_and_a_stuck_renewal_delays_no_other(clerk, ke
         lock.release()
 
 
-def test_a_foreign_tag_is_logged_once(clerk, key, caplog):
+@pytest.mark.parametrize("error", [MemoryError, SystemExit])
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_the_timer_continues_after_an_exception(clerk, key, clock, error):
+    errors = [error]
+
+    def check():
+        if errors:
+            raise errors.pop()
+
+    with acquire(clerk, key):
+        clerk._driver.timer.add(check)
+        eventually(lambda: not errors)
+        clerk.set_ttl(key, HOUR / 10)
+        clock.suspended = HOUR / 2
+        eventually(lambda: clerk.get_ttl(key).ttl > HOUR / 2)
+
+
+@pytest.mark.parametrize("use", ["condition", "get", "put"])
+def test_a_foreign_tag_is_logged_once(clerk, key, caplog, use):
     def has_shard(name):
         with suppress(kv.CrossShardError):
             return clerk.txn([], [kv.Get(key), kv.Get(name)])
 
     foreign = next(filter(has_shard, (f"secret/{n}" for n in itertools.count())))
     with acquire(clerk, key) as lock:
-        assert lock.txn(then=[kv.Get(foreign), kv.Put(f"{key}/state", "x")]) and not caplog.messages
-        assert lock.put(foreign, "x") and lock.put(foreign, "y")
+        assert lock.txn([kv.Condition.exists(key)], [kv.Put(f"{key}/state", "x")]) and not caplog.messages
+        for _ in range(2):
+            if use == "condition":
+                assert lock.txn(iter([kv.Condition.version(foreign, "<", 1000)]))
+                assert not lock.txn(iter([kv.Condition.version(foreign, ">", 1000)]))
+            else:
+                assert lock.txn(then=[kv.Get(foreign) if use == "get" else kv.Put(foreign, "x")])
     assert caplog.messages == ["a guarded key lacks the tag of its lock"]
 
 
@@ -329,7 +352,7 @@ def test_an_exception_at_any_point_of_a_block_frees_the_lock(clerk, key):
 
 def run_async(address, test):
     async def main():
-        async with kv.AsyncClerk(address, timeout=PATIENCE) as clerk:
+        async with kv.AsyncClerk(address, **PATIENT) as clerk:
             await asyncio.wait_for(test(clerk), 2 * PATIENCE)
 
     asyncio.run(main())
@@ -374,10 +397,11 @@ def test_a_cancelled_task_frees_the_lock(address, key, step):
     run_async(address, test)
 
 
-@pytest.mark.parametrize("step", ["block", "release", "close"])
+@pytest.mark.parametrize("step", ["block", "release", "close", "late"])
 def test_the_end_of_a_loop_frees_its_locks(address, clerk, key, step, monkeypatch):
-    monkeypatch.setattr(_lock_driver, "CLEANUP_WAIT_MAX", PATIENCE)
-    other, tasks, arrived = kv.AsyncClerk(address, timeout=PATIENCE), [], []
+    for module in (_asyncio_driver, _lock_driver):
+        monkeypatch.setattr(module, "CLEANUP_WAIT_MAX", PATIENCE)
+    other, tasks, arrived = kv.AsyncClerk(address, **PATIENT), [], []
 
     async def stay(_send=None):
         arrived.append(None)
@@ -386,8 +410,12 @@ def test_the_end_of_a_loop_frees_its_locks(address, clerk, key, step, monkeypatc
     async def hold(number):
         faulty = Faulty(other, deliver, stay if step == "release" else deliver)
         async with await kv.AsyncLock.acquire(faulty, f"{key}/{number}/lock", ttl=HOUR):
-            if step != "release":
-                await stay()
+            try:
+                if step != "release":
+                    await stay()
+            finally:
+                if step == "late":
+                    await asyncio.sleep(0.05)
 
     async def own_clerk():
         async with other:
@@ -395,7 +423,7 @@ def test_the_end_of_a_loop_frees_its_locks(address, clerk, key, step, monkeypatc
 
     async def main():
         tasks.extend(asyncio.create_task(hold(number)) for number in range(30))
-        if step == "close":
+        if step in ("close", "late"):
             tasks.append(asyncio.create_task(own_clerk()))
         while len(arrived) < 30:
             await asyncio.sleep(0.01)
@@ -404,9 +432,24 @@ def test_the_end_of_a_loop_frees_its_locks(address, clerk, key, step, monkeypatc
     assert not [it.key for it in clerk.scan(key) if it.key.endswith(b"/lock")]
 
 
+def test_a_cancelled_close_closes_the_clerk(address, key):
+    async def test(clerk):
+        await kv.AsyncLock.acquire(clerk, key, ttl=HOUR)
+        closing = asyncio.create_task(clerk.close())
+        await asyncio.sleep(0)
+        closing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await closing
+        with pytest.raises(kv.ClosedError):
+            await clerk.get(key)
+
+    run_async(address, test)
+
+
 def test_a_lock_is_renewed_after_all_other_tasks_were_cancelled(address, key, clock):
     async def main():
-        async with kv.AsyncClerk(address) as clerk, await kv.AsyncLock.acquire(clerk, key, ttl=HOUR) as lock:
+        clerk = kv.AsyncClerk(address, **PATIENT)
+        async with clerk, await kv.AsyncLock.acquire(clerk, key, ttl=HOUR) as lock:
             await clerk.set_ttl(key, HOUR / 10)
             for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()

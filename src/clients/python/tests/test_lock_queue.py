@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import distribkv as kv
+from conftest import PATIENT
 from distribkv import _lock_queue
 from distribkv import _wire as wire
 from distribkv._wire import pb
@@ -113,7 +114,7 @@ def test_a_dead_waiter_expires_and_a_single_attempt_ignores_it(clerk, key, patie
         assert not entries(clerk, key)
 
 
-def test_a_permanent_entry_blocks_no_waiter(clerk, key, monkeypatch):
+def test_a_permanent_entry_blocks_no_waiter(clerk, key, patient, monkeypatch):
     reads = []
 
     class Overtaken(Faulty):
@@ -181,7 +182,7 @@ def test_a_waiter_polls_if_it_cannot_use_the_queue(address, clerk, key, patient,
     if denied == "wait":
         missing = wire.method("/distribkv.v1.KV/Missing", pb.GetResponse.FromString)
         monkeypatch.setattr(kv._waits, "WAIT", missing)
-    with kv.Clerk(address, timeout=PATIENCE) as other, ThreadPoolExecutor(1) as pool:
+    with kv.Clerk(address, **PATIENT) as other, ThreadPoolExecutor(1) as pool:
         with acquire(clerk, key):
             waiter = pool.submit(acquire, Denying(other), key, None)
             if denied == "wait":

@@ -10,6 +10,7 @@ import pytest
 from grpc import StatusCode
 
 import distribkv as kv
+from conftest import PATIENT
 from distribkv import _waits
 from distribkv import _wire as wire
 from distribkv._wire import pb
@@ -54,7 +55,7 @@ def answer_with(value):
 @pytest.mark.parametrize("clerk_class", [kv.AsyncClerk, ThreadedClerk])
 def test_each_kind_of_change_ends_a_wait(address, clerk_class):
     async def main(key):
-        async with clerk_class(address, timeout=PATIENCE) as clerk:
+        async with clerk_class(address, **PATIENT) as clerk:
 
             async def after(change):
                 known = await clerk.get(key)
@@ -105,7 +106,7 @@ def test_wrong_arguments(clerk):
 def test_ten_thousand_waiters(address):
     async def main():
         keys = [f"waiters/{n}" for n in range(10_000)]
-        async with kv.AsyncClerk(address, timeout=PATIENCE, attempt_timeout=PATIENCE) as clerk:
+        async with kv.AsyncClerk(address, **PATIENT) as clerk:
             waiters = asyncio.gather(*(clerk.wait_for_change(key, None) for key in keys))
             links = clerk._driver.router().waits._links._links
             await until(lambda: sum(link.connection._calls for link in links if link.connection) == len(keys))
@@ -132,7 +133,7 @@ async def test_only_a_failed_wait_needs_a_read(clerk_class):
 
 @both_clerks
 async def test_a_silent_wait_ends_and_blames_no_node(clerk_class):
-    async with WaitNode() as node, clerk_class(node.address, attempt_timeout=1) as clerk:
+    async with WaitNode() as node, clerk_class(node.address, attempt_timeout=5) as clerk:
         known = await clerk.get("k")
         node.wait_faults.append(hang)
         while node.wait_faults:
@@ -143,7 +144,7 @@ async def test_a_silent_wait_ends_and_blames_no_node(clerk_class):
 
 @both_clerks
 async def test_a_clerk_polls_after_unimplemented(clerk_class):
-    async with WaitNode() as node, clerk_class(node.address) as clerk:
+    async with WaitNode() as node, clerk_class(node.address, **PATIENT) as clerk:
         node.wait_faults.append(refuse(StatusCode.UNIMPLEMENTED))
         waiter = asyncio.create_task(clerk.wait_for_change("k", await clerk.get("k")))
         await until(lambda: len(node.batches) > 4)
@@ -170,7 +171,7 @@ async def test_a_denied_read_ends_a_wait(clerk_class):
         node.faults.append(refuse(StatusCode.PERMISSION_DENIED))
         raise StatusError(StatusCode.PERMISSION_DENIED)
 
-    async with WaitNode() as node, clerk_class(node.address) as clerk:
+    async with WaitNode() as node, clerk_class(node.address, **PATIENT) as clerk:
         node.wait_faults.append(revoke)
         with pytest.raises(kv.PermissionDeniedError):
             await clerk.wait_for_change("k", await clerk.get("k"))
@@ -178,7 +179,7 @@ async def test_a_denied_read_ends_a_wait(clerk_class):
 
 @both_clerks
 async def test_closing_ends_the_waits(clerk_class):
-    async with WaitNode() as node, clerk_class(node.address) as clerk:
+    async with WaitNode() as node, clerk_class(node.address, **PATIENT) as clerk:
         waiter = asyncio.create_task(clerk.wait_for_change("k", await clerk.get("k")))
         await until(lambda: node.waiting)
         await clerk.close()
@@ -191,7 +192,8 @@ def test_connections_have_a_hundred_waits_and_cancelled_ones_end(monkeypatch):
     monkeypatch.setattr(_waits, "IDLE_TIME_MAX", 0.01)
 
     async def main():
-        async with WaitNode() as node, kv.AsyncClerk(node.address, user="app", password="x") as clerk:
+        options = {"user": "app", "password": "x", **PATIENT}
+        async with WaitNode() as node, kv.AsyncClerk(node.address, **options) as clerk:
             known = await clerk.get("k")
             waiters = asyncio.gather(*(clerk.wait_for_change("k", known) for _ in range(250)))
             await until(lambda: node.waiting == 250)

@@ -12,10 +12,11 @@ from time import CLOCK_MONOTONIC, clock_gettime
 
 from freezegun import freeze_time
 
-signal.alarm(40)
+signal.alarm(100)
 freeze = freeze_time(**json.loads(os.environ["FREEZE"]))
 with freeze if "IMPORT_FROZEN" in os.environ else nullcontext():
     import distribkv as kv
+    from distribkv import _clock, _lock_protocol
     from distribkv import _wire as wire
     from fake import Node, ThreadedClerk, hang, lose_answer
 
@@ -47,18 +48,30 @@ async def check(clerk_class, node, clerk):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with clerk_class(f"127.0.0.1:{silent.getsockname()[1]}") as stuck:
             await times_out(partial(stuck.get, key))
-    async with clerk_class(sys.argv[1], timeout=30) as real:
-        await real.put(key, "v")
+    async with clerk_class(sys.argv[1], timeout=30, attempt_timeout=30) as real:
+        assert await real.wait_for_change(key, None, timeout=TIMEOUT) is None
+        found, _ = await asyncio.gather(real.wait_for_change(key, None), real.put(key, "v"))
+        assert found.value == b"v"
         assert [found.value async for found in real.scan(prefix=key)] == [b"v"]
 
 
+async def check_lock(clerk, key, lock):
+    await clerk.set_ttl(key, 600)
+    _lock_protocol.wall = lambda: _clock.wall() + 1800
+    while (await clerk.get_ttl(key)).ttl <= 600:
+        assert not await lock.wait_lost(0.05)
+
+
 async def main():
+    key = os.urandom(8).hex()
     options = {"timeout": 30, "attempt_timeout": TIMEOUT}
     async with (
         Node() as a,
         Node() as b,
         kv.AsyncClerk(a.address, **options) as first,
         ThreadedClerk(b.address, **options) as second,
+        kv.AsyncClerk(sys.argv[1], timeout=30) as holder,
+        await kv.AsyncLock.acquire(holder, key, ttl=3600) as lock,
     ):
         # A call is in flight while the freeze begins.
         a.frozen_paths = {wire.SHARDS}
@@ -70,6 +83,7 @@ async def main():
             a.frozen_paths = set()
             await ping
             await asyncio.gather(check(kv.AsyncClerk, a, first), check(ThreadedClerk, b, second))
+            await check_lock(holder, key, lock)
         # The timers from the freeze still expire.
         a.frozen_paths = b.frozen_paths = {wire.SHARD_BATCH}
         await asyncio.gather(*(times_out(partial(clerk.get, "k")) for clerk in (first, second)))
