@@ -1,5 +1,5 @@
-//! The waits of this core's edge for changes of keys; see [`crate::route::wait`]. They are no calls: they take
-//! no place among those, and the memory of the edge limits their number.
+//! The waits of this core's edge for changes of keys; see [`crate::route::wait`]. They are no calls: they
+//! take no place among those, and the memory of the edge limits their number.
 //!
 //! Invariant: a wait ends when its leader is no longer the known one, or has left two lists
 //! unanswered. A dropped sender stands for [`Wake::Lost`].

@@ -34,7 +34,6 @@ use crate::runner::peers::Offers;
 use crate::runner::questions::Questions;
 use crate::runner::shards::Shards;
 use crate::runner_config::Config;
-use crate::service::refuse_wait;
 use crate::status::CoreStatus;
 use crate::storage::files::file::TableReadError;
 use crate::storage::group_work::GroupWork;
@@ -286,7 +285,7 @@ impl<E: Env> Core<E> {
         } else if let Some(replica) = self.shards.change(message.shard) {
             replica.receive_wait(message, turn);
         } else {
-            refuse_wait(message, turn);
+            turn.refuse_wait(message);
         }
     }
 

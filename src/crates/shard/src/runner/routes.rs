@@ -435,8 +435,8 @@ impl Routes {
     }
 }
 
-/// Whether a parcel gets only the first half of a queue. Waits come and go in masses, and their lists repair a
-/// loss.
+/// Whether a parcel gets only the first half of a queue. Waits come and go in masses, and their lists
+/// repair a loss.
 fn is_dispensable(parcel: &Parcel) -> bool {
     matches!(parcel, Parcel::Wait(WaitMessage { kind: WaitKind::Add { .. } | WaitKind::Remove(_), .. }))
 }

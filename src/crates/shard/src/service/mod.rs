@@ -34,8 +34,6 @@ use crate::service::etcd::Etcd;
 use crate::service::native::Native;
 use crate::storage::files::cache::Pinned;
 
-pub(crate) use native::waiters::refuse as refuse_wait;
-
 pub(crate) enum Service {
     Native(Box<Native>),
     Etcd(Box<Etcd>),
@@ -225,7 +223,7 @@ impl Service {
     pub(crate) fn receive_wait(&mut self, message: WaitMessage, is_damaged: bool, cx: &mut Context<'_, '_>) {
         match self {
             Self::Native(native) => native.waiters.receive(message, is_damaged, cx),
-            Self::Etcd(_) => refuse_wait(message, cx.turn),
+            Self::Etcd(_) => cx.turn.refuse_wait(message),
         }
     }
 

@@ -13,6 +13,7 @@ use crate::calls::directory::LeaderUpdate;
 use crate::calls::term_end::TermEnd;
 use crate::route::export::Export;
 use crate::route::parcel::Parcel;
+use crate::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use crate::runner_config::Config;
 use crate::storage::StorageWork;
 use crate::turn::end::RunEnd;
@@ -57,6 +58,25 @@ pub(crate) struct Turn<'a> {
     pub(crate) out: &'a mut Output,
     /// Measures stages; `None`: nothing is measured.
     pub(crate) watch: Option<Watch<'a>>,
+}
+
+impl Turn<'_> {
+    /// Ends waits for the keys of a shard.
+    pub(crate) fn wake_waits(&mut self, shard: ShardId, origin: Origin, cause: Wake, numbers: Vec<u64>) {
+        let kind = WaitKind::Wake(cause, numbers);
+        let message = WaitMessage { from: self.config.node(), shard, origin, kind };
+        self.out.parcels.push((origin.node, Parcel::Wait(message)));
+    }
+
+    /// Answers a message that has not reached a leader.
+    pub(crate) fn refuse_wait(&mut self, message: WaitMessage) {
+        let numbers = match message.kind {
+            WaitKind::Add { number, .. } => vec![number],
+            WaitKind::Keep(numbers) => numbers,
+            WaitKind::Remove(_) | WaitKind::Wake(..) => return,
+        };
+        self.wake_waits(message.shard, message.origin, Wake::Lost, numbers);
+    }
 }
 
 /// The stages of a core, with the clock that measures them. Decisions never depend on this clock.

@@ -4,7 +4,7 @@ mod answer_gate;
 mod expiry;
 mod key_expiry;
 mod lookups;
-pub(super) mod waiters;
+mod waiters;
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a new wait, or a write of its key ─► unchecked ─┬─► another mod revision: woken
-//!                           cold: blocks are loaded ┴─► the same: kept with the key's deadline ─► passed: woken
+//!                           cold: blocks are loaded ┴─► the same: kept until the key's deadline
 //! ```
 //!
 //! Invariants:
@@ -13,19 +13,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use distribkv_base::ids::{Revision, ShardId, Term};
+use distribkv_base::ids::{Revision, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Instant;
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::kv::{Command, KvState, Resolved};
 use distribkv_state::machine::Machine;
 
-use crate::route::parcel::Parcel;
 use crate::route::wait::{NUMBERS_MAX, Origin, WaitKind, WaitMessage, Wake};
 use crate::service::caller::Context;
 use crate::storage::files::cache::Pinned;
 use crate::storage::shared::BlocksFor;
-use crate::turn::Turn;
 
 /// The number of its loads, which no read reaches.
 pub(super) const LOAD: u64 = u64::MAX - 1;
@@ -74,13 +72,13 @@ impl Waiters {
     pub(crate) fn receive(&mut self, message: WaitMessage, is_damaged: bool, cx: &mut Context<'_, '_>) {
         self.follow_term(cx);
         if is_damaged || !cx.raft.leads_in(self.term) {
-            return refuse(message, cx.turn);
+            return cx.turn.refuse_wait(message);
         }
         let origin = message.origin;
         match message.kind {
             WaitKind::Add { number, key, mod_revision } => {
                 if let Err(cause) = self.add((origin, number), &key, mod_revision, cx) {
-                    send(cx.shard, origin, cause, vec![number], cx.turn);
+                    cx.turn.wake_waits(cx.shard, origin, cause, vec![number]);
                 }
             }
             WaitKind::Remove(number) => self.remove((origin, number), cx),
@@ -93,7 +91,7 @@ impl Waiters {
                         None => unknown.push(number),
                     }
                 }
-                send(cx.shard, origin, Wake::Lost, unknown, cx.turn);
+                cx.turn.wake_waits(cx.shard, origin, Wake::Lost, unknown);
             }
             WaitKind::Wake(..) => {}
         }
@@ -277,22 +275,6 @@ fn release(key: &[u8], waits: usize, cx: &Context<'_, '_>) {
 fn wake(mut ids: Vec<Id>, cause: Wake, cx: &mut Context<'_, '_>) {
     ids.sort_unstable();
     for part in ids.chunk_by(|a, b| a.0 == b.0).flat_map(|of_origin| of_origin.chunks(NUMBERS_MAX)) {
-        send(cx.shard, part[0].0, cause, part.iter().map(|(_, number)| *number).collect(), cx.turn);
+        cx.turn.wake_waits(cx.shard, part[0].0, cause, part.iter().map(|(_, number)| *number).collect());
     }
-}
-
-/// Answers a message that has not reached a leader.
-pub(crate) fn refuse(message: WaitMessage, turn: &mut Turn<'_>) {
-    let numbers = match message.kind {
-        WaitKind::Add { number, .. } => vec![number],
-        WaitKind::Keep(numbers) => numbers,
-        WaitKind::Remove(_) | WaitKind::Wake(..) => return,
-    };
-    send(message.shard, message.origin, Wake::Lost, numbers, turn);
-}
-
-fn send(shard: ShardId, origin: Origin, cause: Wake, numbers: Vec<u64>, turn: &mut Turn<'_>) {
-    let message =
-        WaitMessage { from: turn.config.node(), shard, origin, kind: WaitKind::Wake(cause, numbers) };
-    turn.out.parcels.push((origin.node, Parcel::Wait(message)));
 }
