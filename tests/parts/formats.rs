@@ -47,6 +47,7 @@ use distribkv_shard::route::parcel::{
 };
 use distribkv_shard::route::place::Layout;
 use distribkv_shard::route::sign::{Hearsay, Sign, Version};
+use distribkv_shard::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
@@ -461,6 +462,19 @@ fn the_parcels_of_level_3_can_be_read_and_written() {
     let mut written = Vec::new();
     frame::encode(&mut parcels.clone().into_iter(), &mut written);
     let mut kept = BytesMut::from(&matching_fixture("link-1.16", &written)[..]);
+    assert_eq!(frame::decode(&mut kept), Ok(Some(parcels)));
+}
+
+#[test]
+fn the_parcels_of_waits_can_be_read_and_written() {
+    let origin = Origin { node: NodeId(2), incarnation: 3, core: CoreId(4) };
+    let add = WaitKind::Add { number: 5, key: "key".into(), mod_revision: Revision(6) };
+    let wakes = [Wake::Changed, Wake::Lost, Wake::Full].map(|cause| WaitKind::Wake(cause, vec![5, 7]));
+    let kinds = [add, WaitKind::Remove(5), WaitKind::Keep(vec![5])].into_iter().chain(wakes);
+    let parcel = |kind| Parcel::Wait(WaitMessage { from: NodeId(8), shard: SHARDS[0], origin, kind });
+    let (parcels, mut written) = (Vec::from_iter(kinds.map(parcel)), Vec::new());
+    frame::encode(&mut parcels.clone().into_iter(), &mut written);
+    let mut kept = BytesMut::from(&matching_fixture("link-1.16-waits", &written)[..]);
     assert_eq!(frame::decode(&mut kept), Ok(Some(parcels)));
 }
 
