@@ -15,7 +15,7 @@ use crate::processes::{Cluster, Node, QUICK_FLAGS, error_of, key_of, put, web, w
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-type Waiting = JoinHandle<Result<Option<v1::KeyValue>, Status>>;
+struct Waiting(JoinHandle<Result<Option<v1::KeyValue>, Status>>);
 
 fn request(key: &str, mod_revision: u64) -> v1::WaitRequest {
     v1::WaitRequest { key: key.to_owned().into(), mod_revision, timeout_ms: 3_600_000 }
@@ -23,11 +23,11 @@ fn request(key: &str, mod_revision: u64) -> v1::WaitRequest {
 
 fn wait(node: &Node, key: &str, mod_revision: u64) -> Waiting {
     let (mut kv, request) = (node.kv(), request(key, mod_revision));
-    tokio::spawn(async move { Ok(kv.wait(request).await?.into_inner().kv) })
+    Waiting(tokio::spawn(async move { Ok(kv.wait(request).await?.into_inner().kv) }))
 }
 
 async fn outcome(waiting: Waiting) -> Result<Option<v1::KeyValue>, Status> {
-    in_time("a wait", waiting).await.expect("no panic")
+    in_time("a wait", waiting.0).await.expect("no panic")
 }
 
 async fn value_of(waiting: Waiting) -> Option<String> {
@@ -95,7 +95,7 @@ async fn a_wait_ends_with_its_time_its_cancellation_and_its_node() {
 
     let (cancelled, stopped) = (wait(node, "a", 0), wait(node, "a", 0));
     wait_for_waiters(node, 2).await;
-    cancelled.abort();
+    cancelled.0.abort();
     wait_for_waiters(node, 1).await;
     cluster.terminate(1).await.assert_prints(&[]);
     assert_eq!(error_of(&outcome(stopped).await.expect_err("it stops")).reason(), Reason::ShuttingDown);
@@ -119,7 +119,7 @@ async fn a_wait_follows_the_leader_and_leaves_a_node_without_a_quorum() {
     wait_for_waiters(cluster.node(2), 1).await;
     cluster.node(2).process().signal("STOP");
     clerk.put(key, "v").await.expect("a put");
-    assert_eq!(value_of(waiting).await.as_deref(), Some("v"));
+    assert_eq!(value_of(Waiting(waiting)).await.as_deref(), Some("v"));
     cluster.kill(2);
 
     let waiting = wait(cluster.node(1), &key_of(cluster.shard_led_by(1).await, "other"), 0);

@@ -47,16 +47,13 @@ impl Clerk {
         known: Option<&KeyValue>,
     ) -> Result<v1::GetResponse, Error> {
         let (key, mut pauses) = (Bytes::from(key.into()), Pauses::default());
-        let differs = |read: &v1::GetResponse| state_of(read.kv.as_ref()) != state_of(known);
         loop {
             match self.get(key.clone()).await {
-                Ok(read) if differs(&read) => return Ok(read),
+                Ok(read) if differs(&read, known) => return Ok(read),
                 Ok(_) => {
                     let began = Instant::now();
-                    while let Some(read) = self.wait_once(key.clone(), known, PERIOD).await {
-                        if differs(&read) {
-                            return Ok(read);
-                        }
+                    if let Some(read) = self.renew_wait(&key, known).await {
+                        return Ok(read);
                     }
                     if began.elapsed() >= WORKING_TIME {
                         pauses = Pauses::default();
@@ -78,6 +75,16 @@ impl Clerk {
     /// Whether the cluster has lacked `KV.Wait` a short time ago.
     pub(crate) fn polls(&self) -> bool {
         lock(&self.shared().polls_until).is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Repeats `KV.Wait` until the key differs. `None`: a call has failed.
+    async fn renew_wait(&self, key: &Bytes, known: Option<&KeyValue>) -> Option<v1::GetResponse> {
+        loop {
+            let read = self.wait_once(key.clone(), known, PERIOD).await?;
+            if differs(&read, known) {
+                return Some(read);
+            }
+        }
     }
 
     /// Makes one call of `KV.Wait`. `None`: it has failed, or was not possible.
@@ -142,8 +149,8 @@ impl States {
 }
 
 /// A wiped cluster repeats its revisions, so the value counts too.
-fn state_of(kv: Option<&KeyValue>) -> Option<(u64, &Bytes)> {
-    kv.map(|kv| (kv.mod_revision, &kv.value))
+fn differs(read: &v1::GetResponse, known: Option<&KeyValue>) -> bool {
+    read.kv.as_ref().map(|kv| (kv.mod_revision, &kv.value)) != known.map(|kv| (kv.mod_revision, &kv.value))
 }
 
 /// Forked children inherit the seed of `RandomState`, so this also hashes the process and the time.
