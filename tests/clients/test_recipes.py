@@ -29,6 +29,23 @@ func main() {
     fmt.Println(result.Succeeded, err)
 }
 """
+# The loop's Printf changes the key once, and then ends the wait.
+GO_WAITER = """package main
+import ("context"; std "fmt"; "time"; "distribkv.example/distribkv")
+type printer struct{ after func(exists bool) }
+func (p printer) Printf(format string, args ...any) { std.Printf(format, args...); p.after(args[0].(bool)) }
+func main() {
+    ctx, cancel := context.WithCancel(context.Background())
+    clerk, _ := distribkv.New(distribkv.Config{Endpoints: []string{"localhost:10001"}, Timeout: time.Minute})
+    fmt := printer{func(exists bool) {
+        if exists { cancel() } else { clerk.Put(ctx, "config/limit", []byte("7")) }
+    }}
+    std.Println(func() error {
+        %s
+        return nil
+    }())
+}
+"""
 # Both print the answer of a request, which is the argument of their first run, and the tokens of five locks.
 PYTHON_USER = """import sys, distribkv, recipes
 with distribkv.Clerk("localhost:10001", timeout=60) as clerk:
@@ -194,10 +211,11 @@ def test_programs_in_python(wheel, plain):
 
 def test_programs_in_go(go, plain):
     [readme] = blocks("README.md", "go")
-    first, txn, secure = blocks(GO_PAGE, "go")
+    first, txn, states, secure = blocks(GO_PAGE, "go")
     for source, output in [
         (first, "hello\n"),
         (GO_PROGRAM % (readme, txn), "1 <nil> true\ntrue <nil>\n"),
+        (GO_WAITER % states, "exists: false, value: \nexists: true, value: 7\ncontext canceled\n"),
         (secure, "orders/count is 1\ninvoices/count is denied\n"),
     ]:
         go.save("main.go", source, None if "data/tls" in source else plain)
