@@ -31,7 +31,7 @@ func main() {
 """
 # The loop's Printf changes the key once, and then ends the wait.
 GO_WAITER = """package main
-import ("context"; std "fmt"; "time"; "distribkv.example/distribkv")
+import ("context"; "errors"; std "fmt"; "time"; "distribkv.example/distribkv")
 type printer struct{ after func(exists bool) }
 func (p printer) Printf(format string, args ...any) { std.Printf(format, args...); p.after(args[0].(bool)) }
 func main() {
@@ -40,10 +40,10 @@ func main() {
     fmt := printer{func(exists bool) {
         if exists { cancel() } else { clerk.Put(ctx, "config/limit", []byte("7")) }
     }}
-    std.Println(func() error {
+    std.Println(errors.Is(func() error {
         %s
         return nil
-    }())
+    }(), context.Canceled))
 }
 """
 # Both print the answer of a request, which is the argument of their first run, and the tokens of five locks.
@@ -215,7 +215,7 @@ def test_programs_in_go(go, plain):
     for source, output in [
         (first, "hello\n"),
         (GO_PROGRAM % (readme, txn), "1 <nil> true\ntrue <nil>\n"),
-        (GO_WAITER % states, "exists: false, value: \nexists: true, value: 7\ncontext canceled\n"),
+        (GO_WAITER % states, "exists: false, value: \nexists: true, value: 7\ntrue\n"),
         (secure, "orders/count is 1\ninvoices/count is denied\n"),
     ]:
         go.save("main.go", source, None if "data/tls" in source else plain)
