@@ -139,7 +139,7 @@ func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
 	for {
 		lock, err := c.attemptInTurn(ctx)
 		if !lockMayRetry(err) {
-			if c.queue.entry == "" {
+			if c.queue.entry == "" || !lockMayBlameQueue(err) {
 				return lock, err
 			}
 			// The deletion of the entry may be the cause.

@@ -58,6 +58,9 @@ func (q *lockQueue) prefix() string { return q.counter + "/queue/" }
 
 func (q *lockQueue) polls() bool { return time.Now().Before(q.joinAt) }
 
+// lockMayBlameQueue is false for a refused login, after which a waiter either fails or keeps its place.
+func lockMayBlameQueue(err error) bool { return !errors.Is(err, ErrUnauthenticated) }
+
 // leave deletes the entry in the background. If that fails, the entry expires.
 func (q *lockQueue) leave() {
 	if q.entry != "" {
@@ -73,7 +76,7 @@ func (q *lockQueue) isTurn(ctx context.Context) bool {
 		return true
 	}
 	err := q.refresh(ctx)
-	if q.hasFailed = err != nil; q.hasFailed && !lockMayRetry(err) {
+	if q.hasFailed = err != nil; q.hasFailed && !lockMayRetry(err) && lockMayBlameQueue(err) {
 		q.leave()
 		return true
 	}
@@ -188,7 +191,8 @@ func (q *lockQueue) wait(ctx context.Context, holder KeyValue) bool {
 	}
 	ctx, cancel := context.WithDeadline(ctx, q.renewAt)
 	defer cancel()
-	if _, err := q.clerk.WaitForChange(ctx, awaited.Key, awaited); err != nil && ctx.Err() == nil {
+	_, err := q.clerk.WaitForChange(ctx, awaited.Key, awaited)
+	if err != nil && ctx.Err() == nil && lockMayBlameQueue(err) {
 		q.leave()
 	}
 	return true

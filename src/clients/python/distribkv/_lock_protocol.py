@@ -22,6 +22,7 @@ from ._errors import (
     LockLostError,
     NotAnIntegerError,
     OutcomeUnknownError,
+    UnauthenticatedError,
     UnavailableError,
 )
 from ._lock_driver import PAUSE_MAX, TRANSIENT, Driver
@@ -149,9 +150,9 @@ class Contender:
                 except (LockBusyError, *TRANSIENT):
                     if monotonic() >= deadline:
                         raise
-                except Error:
+                except Error as error:
                     # The entry may be the cause.
-                    if not queue.entry:
+                    if not queue.entry or isinstance(error, UnauthenticatedError):
                         raise
                     await queue.leave()
                 if self._busy and queue.is_usable:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from ._clock import monotonic
-from ._errors import Error
+from ._errors import Error, UnauthenticatedError
 from ._lock_driver import PAUSE_MAX, TRANSIENT, Driver
 from ._types import Condition, Delete, Get, KeyValue, Put, TxnResult
 
@@ -58,6 +58,8 @@ class Queue:
             await self._wait_for_turn(busy)
         except TRANSIENT:
             await self._driver.sleep(max(min(PAUSE_MAX, self._deadline - monotonic()), 0))
+        except UnauthenticatedError:
+            pass  # The attempt reports it, if it lasts.
         except Error:
             await self.leave()
 

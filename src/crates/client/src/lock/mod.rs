@@ -20,7 +20,7 @@ use self::lease::{Lease, Stopwatch};
 use self::queue::Queue;
 use crate::wait::{PAUSE_MAX, Pauses};
 use crate::wire::v1::{Condition, Operation, TxnRequest, TxnResponse};
-use crate::{Clerk, Error};
+use crate::{Clerk, Error, ErrorKind};
 
 /// Why an operation of a [`Lock`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,6 +78,9 @@ impl Clerk {
                 Err(LockError::Busy) if !queue.polls() => {}
                 Err(LockError::Busy) => pauses.next().await,
                 Err(LockError::Call(error)) if error.is_transient() => pauses.next().await,
+                Err(LockError::Call(error)) if error.kind() == ErrorKind::Unauthenticated => {
+                    return Err(LockError::Call(error));
+                }
                 // The entry may be the cause.
                 Err(LockError::Call(_)) if queue.entry().is_some() => queue.leave(),
                 Err(error) => return Err(error),

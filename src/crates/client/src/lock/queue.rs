@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::wait::{PAUSE_MAX, Pauses, random};
 use crate::wire::v1::{Condition, KeyValue, Operation, ScanRequest, TxnRequest};
-use crate::{Clerk, Error, Writes, range_of_prefix};
+use crate::{Clerk, Error, ErrorKind, Writes, range_of_prefix};
 
 const ENTRY_TTL: Duration = Duration::from_secs(2);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,6 +94,8 @@ impl Queue {
                 Ok(Step::Repeat) => pauses = Pauses::default(),
                 Ok(Step::Pause) => pauses.next().await,
                 Err(error) if error.is_transient() => pauses.next().await,
+                // The attempt reports it, if it lasts.
+                Err(error) if error.kind() == ErrorKind::Unauthenticated => break,
                 Ok(Step::Leave) | Err(_) => self.leave(),
             }
         }
