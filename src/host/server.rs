@@ -391,6 +391,7 @@ impl ServingCore {
         let node = self.node.clone();
         self.env.spawn(async move { node.drain(async move |limit| edge.drain(limit).await).await });
         self.shared.options.starting.0.fetch_sub(1, Ordering::SeqCst);
+        self.node.runner.expect_log_holds();
         self.node.run().await
     }
 

@@ -187,6 +187,14 @@ impl<E: Env> Store for NodeStore<E> {
         self.runner.announced()
     }
 
+    fn log_holds(&self) -> Option<shard::LogHolds> {
+        self.runner.log_holds()
+    }
+
+    fn hold_logs(&self, holds: shard::LogHolds) {
+        self.runner.hold_logs(holds);
+    }
+
     fn admitted_directory(&self, node: NodeId) -> Option<Binding> {
         self.runner.admitted_directory(node)
     }

@@ -218,7 +218,7 @@ impl MapStore {
                 state.apply(shard, command).map_err(|refusal| Failure::of(FailureKind::Refused(refusal)))?,
             ),
             Request::Transfer { to } => Body::Transferred { leader: to.unwrap_or(NodeId(3)) },
-            Request::Ordered(_) | Request::Members | Request::Witnessed(_) => {
+            Request::Ordered(_) | Request::Members | Request::Witnessed(_) | Request::Log(_) => {
                 return Err(Failure::of(FailureKind::NoLeader));
             }
         };

@@ -645,7 +645,11 @@ fn assert_round_trip(request: &Request) {
             query.encode(&mut bytes);
             assert_eq!(Query::decode(bytes.into()).as_ref(), Ok(query));
         }
-        Request::Transfer { .. } | Request::Ordered(_) | Request::Members | Request::Witnessed(_) => {}
+        Request::Transfer { .. }
+        | Request::Ordered(_)
+        | Request::Members
+        | Request::Witnessed(_)
+        | Request::Log(_) => {}
     }
 }
 

@@ -20,8 +20,8 @@ use crate::processes::{Cluster, Node, QUICK_FLAGS, sample, web};
 use crate::shard_batch::SHARD_BATCH;
 
 const REMINDER: &str = "the upgrade is not finalized";
-const FEATURES: [&str; 5] =
-    ["shard-batches", "ordered-session-ends", "placement", "replica-verdicts", "key-waits"];
+const FEATURES: [&str; 6] =
+    ["shard-batches", "ordered-session-ends", "placement", "replica-verdicts", "key-waits", "log-archive"];
 
 async fn features(node: &Node) -> v1::FeaturesResponse {
     node.cluster().features(v1::FeaturesRequest {}).await.expect("the node answers").into_inner()
@@ -118,10 +118,9 @@ async fn a_backup_of_level_1_restores_only_its_features() {
     assert!(!cluster.backup_has_groups(1).await, "the instance alone is no data");
     sample::grant(cluster.node(1), 1).await;
     assert!(cluster.backup_has_groups(1).await, "a lease alone is data");
-    cluster
-        .kvctl("status")
-        .await
-        .assert_prints(&["so ordered-session-ends, placement, replica-verdicts, key-waits are off"]);
+    cluster.kvctl("status").await.assert_prints(&[
+        "so ordered-session-ends, placement, replica-verdicts, key-waits, log-archive are off",
+    ]);
     cluster.kvctl("cluster finalize").await.assert_prints(&[&FEATURES.join(",")]);
     assert_level(&cluster, Level::LATEST).await;
 }

@@ -32,7 +32,7 @@ pub const RELEASES: [Release; 3] = [
         version: "0.7.0",
         link_minor: 16,
         backup_format: 4,
-        features: &["replica-verdicts", "key-waits"],
+        features: &["replica-verdicts", "key-waits", "log-archive"],
     },
 ];
 
@@ -49,6 +49,8 @@ impl Level {
     pub const VERDICTS: Self = Self(3);
     /// The leaders keep the waits for keys.
     pub const KEY_WAITS: Self = Self(3);
+    /// Archivers read the logs of the hashed shards, and the nodes keep entries for them.
+    pub const LOG_ARCHIVE: Self = Self(3);
     pub const LATEST: Self = Self(RELEASES.len() as u8);
 
     /// `None` if only a later version knows this level.

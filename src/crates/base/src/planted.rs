@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 16] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 17] = [$(Self::$group,)*];
         }
     };
 }
@@ -394,6 +394,31 @@ planted_bugs! {
         ShortenedDeadlineMissed,
         /// A leader does not report the listed waits that it lacks, so a lost parcel loses a wake-up.
         LostWakeUpNotRepeated,
+    }
+    /// Bugs of the archive of the native keys.
+    LOG_ARCHIVE {
+        /// A holder serves entries that it has not applied.
+        UncommittedEntryArchived,
+        /// Any holder answers the request for a position, from its own state.
+        StalePositionArchived,
+        /// A base may be any table with the current revision, so it may end before the archived entries.
+        BaseBeforeLog,
+        /// The archiver reports the entries that it has received, before it has stored them.
+        ReportedBeforeUpload,
+        /// A replica that does not lead releases held entries.
+        FollowerIgnoresHold,
+        /// A lane keeps any number of segments for an archiver.
+        HoldUnbounded,
+        /// The archiver continues after released entries as if none were missing.
+        GapCrossed,
+        /// A replay applies the entries that its base already has.
+        OverlapAppliedTwice,
+        /// A restore drops the sessions of the base before the replay.
+        SessionsDroppedBeforeReplay,
+        /// A restore subtracts the elapsed time before the replay.
+        ElapsedBeforeReplay,
+        /// A restore does not compare its result with the mark.
+        DigestNotCompared,
     }
     /// Bugs of placement.
     PLACEMENT {

@@ -42,6 +42,7 @@
 //! | `replica` | one Raft group on this node: Raft, its log, its proposals and its repair |
 //! | `service` | the state, reads and timers of a group: native or etcd |
 //! | `turn` | what a turn gives its replicas, and the work that they leave |
+//! | `replay` | applies a log without a replica, for a restore |
 //! | `storage` | flushes, merges, transfers, the scrub, the cache, memory and disk space |
 //! | `calls` | the calls of this core's edge on their way to a leader; the known leaders and versions |
 //! | `fair_queue` | the shares of keyspaces in the time of the core |
@@ -86,6 +87,8 @@ pub use runner::questions::Questions;
 pub use runner::stalls::NextTurns;
 pub use runner_config::{AutoCompaction, Config, Limits, Scrub, Times};
 pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};
+#[doc(hidden)]
+pub use storage::log_holds::LogHolds;
 pub use storage::shared::StateDamage;
 pub use storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, TablePlace, Wanted, WriteFault};
 pub use turn::end::RunEnd;

@@ -165,6 +165,29 @@ impl Keyspaces {
         Ok(self.call_if_known(v1::ForgetArchiverRequest { url }, send).await?.is_some_and(|it| it.found))
     }
 
+    /// `None`: the cluster is not finalized. If a shard is missing, the next call asks another node.
+    pub async fn log_positions(&self, timeout_ms: u32) -> Result<Option<v1::LogPositionsResponse>, Error> {
+        let send = |channel, request| async move {
+            if_known(MaintenanceClient::new(channel).log_positions(request).await)
+        };
+        let answered =
+            self.0.call_with_address(Access::Read, v1::LogPositionsRequest { timeout_ms }, send).await?;
+        if answered.response.as_ref().is_none_or(|it| it.positions.len() < it.shards as usize) {
+            self.0.avoid(&answered.address);
+        }
+        Ok(answered.response)
+    }
+
+    pub async fn read_log(&self, request: v1::ReadLogRequest) -> Result<v1::ReadLogResponse, Error> {
+        let send = |channel, request| async move { MaintenanceClient::new(channel).read_log(request).await };
+        self.0.call(Access::Read, request, send).await
+    }
+
+    pub async fn hold_log(&self, request: v1::HoldLogRequest) -> Result<(), Error> {
+        let send = |channel, request| async move { MaintenanceClient::new(channel).hold_log(request).await };
+        self.0.call(Access::Idempotent, request, send).await.map(drop)
+    }
+
     /// Asks one node, without retries.
     pub async fn archivers_at(&self, address: &str) -> Result<v1::ArchiversResponse, Error> {
         let send = |channel| async { ClusterClient::new(channel).archivers(v1::ArchiversRequest {}).await };

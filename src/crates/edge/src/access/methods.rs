@@ -53,6 +53,7 @@ impl Requirement {
             | Method::Unary(Unary::ReportArchiverDetails | Unary::ChangePlacement | Unary::PreviewMembers)
             | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
             | Method::Unary(Unary::CancelRemoval | Unary::CheckStop)
+            | Method::Unary(Unary::LogPositions | Unary::ReadLog | Unary::HoldLog)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),

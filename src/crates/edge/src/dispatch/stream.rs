@@ -395,6 +395,7 @@ async fn serve_unary<E: Env, S: Store>(
         SetRateLimits | SetCertificate | Finalize | ChangePlacement | PreviewMembers => None,
         ListKeyspaces | ListRateLimits | ExportSettings | ExportAccounts | Snapshot => Some(deadline),
         ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),
+        LogPositions | ReadLog | HoldLog => Some(deadline),
         ClusterArchivers | ClusterArchiverDetails | ClusterPlacement => Some(deadline),
         ClusterFeatures | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
     };

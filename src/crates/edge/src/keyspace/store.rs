@@ -28,7 +28,7 @@ use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::route::wait::Wake;
-use distribkv_shard::{Finalization, LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
+use distribkv_shard::{Finalization, LaneStatus, LogHolds, ReplicaStatus, ShardLeader, TableFailure};
 
 use super::published::Members;
 
@@ -82,6 +82,15 @@ pub trait Store: Clone + 'static {
     fn announced(&self) -> Announcements {
         Announcements::new()
     }
+
+    /// The entries that the node keeps for archivers. `None`: it has no logs.
+    #[doc(hidden)]
+    fn log_holds(&self) -> Option<LogHolds> {
+        None
+    }
+
+    #[doc(hidden)]
+    fn hold_logs(&self, _holds: LogHolds) {}
 
     /// The data directory with which a node was last admitted.
     #[doc(hidden)]

@@ -23,6 +23,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::kv::{self, KeyValue, Query, QueryAnswer, ScanKeys};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{AdminError, CatalogStore};
@@ -140,12 +141,17 @@ fn insert(reports: &mut Vec<Report>, mut new: Report) -> bool {
 }
 
 /// The next report replaces a value that this version cannot read.
-fn decode(value: &[u8]) -> Vec<Report> {
+pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Vec<T> {
     serde_json::from_slice(value).unwrap_or_default()
 }
 
 fn key_of(store: &impl Store, tenant: Option<u64>) -> Bytes {
     format!("{PREFIX}{}/{:016x}", store.identity().cluster, tenant.unwrap_or(0)).into()
+}
+
+/// The key of the [holds](super::log_archive).
+pub(super) fn holds_key(store: &impl Store) -> Bytes {
+    format!("{PREFIX}{}/log", store.identity().cluster).into()
 }
 
 /// The stored name of a keyspace. `None`: it does not exist.
@@ -193,9 +199,16 @@ impl<E: Env, S: Store> ReportStore<'_, E, S> {
         self.edit(|reports| reports.extract_if(.., |it| it.url == url).count() > 0).await
     }
 
-    /// Stores the reports if `change` returns true, and returns its result.
     async fn edit(&self, change: impl Fn(&mut Vec<Report>) -> bool) -> Result<bool, Status> {
-        let key = key_of(self.store, self.tenant);
+        self.edit_list(key_of(self.store, self.tenant), change).await
+    }
+
+    /// Stores the list under a key if `change` returns true, and returns its result.
+    pub(super) async fn edit_list<T: Serialize + DeserializeOwned>(
+        &self,
+        key: Bytes,
+        change: impl Fn(&mut Vec<T>) -> bool,
+    ) -> Result<bool, Status> {
         while self.env.now() < self.deadline {
             let (query, consistency) = (Query::Get { key: key.clone() }, Consistency::Linearizable);
             let read = call(self.store, Request::Query { query, consistency }, self.deadline).await?;
@@ -228,7 +241,8 @@ impl<E: Env, S: Store> ReportStore<'_, E, S> {
         let catalog = CatalogStore::new(self.env, self.store, self.deadline).current().await;
         let catalog = catalog.map_err(AdminError::from)?;
         let tenants = catalog.keyspaces().all().iter().map(|keyspace| Some(keyspace.id));
-        let live: BTreeSet<_> = tenants.chain([None]).map(|tenant| key_of(self.store, tenant)).collect();
+        let reports = tenants.chain([None]).map(|tenant| key_of(self.store, tenant));
+        let live: BTreeSet<_> = reports.chain([holds_key(self.store)]).collect();
         let dead: Vec<_> = stored.into_iter().map(|it| it.key).filter(|key| !live.contains(key)).collect();
         for keys in dead.chunks(DELETES_PER_TXN_MAX) {
             let delete = |key| kv::Operation::Delete { key, return_previous: kv::Previous::Omit };
@@ -347,7 +361,7 @@ fn describe(stored: &[KeyValue], catalog: &Catalog, viewer: Viewer, now_ms: u64)
         let id = str::from_utf8(key).ok().and_then(|it| u64::from_str_radix(it.rsplit('/').next()?, 16).ok());
         let Some((&id, &owner)) = id.and_then(|id| owners.get_key_value(&id)) else { continue };
         let has_url = viewer.is_operator() || (viewer.is_root && viewer.tenant == Some(id));
-        for report in decode(value) {
+        for report in decode::<Report>(value) {
             let point = |label: &String| {
                 let keyspace = (*names.get(label)?).to_owned();
                 Some(v1::RestorablePoint { keyspace, age_ms: report.point_age_ms(label, now_ms) })
@@ -443,7 +457,7 @@ mod tests {
     fn a_report_of_the_previous_release_is_read() {
         let stored =
             br#"[{"url":"a","run":1,"has_ended":false,"time_ms":2,"other":null,"ages_ms":{"native":3}}]"#;
-        assert_eq!(decode(stored), [report(1, 2, Some(3))]);
+        assert_eq!(decode::<Report>(stored), [report(1, 2, Some(3))]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
 use super::keyspace_admin::KeyspaceAdmin;
+use super::log_archive::HoldReader;
 use super::mover::Mover;
 use crate::keyspace::Store;
 
@@ -44,7 +45,7 @@ impl<E: Env, S: Store> Controller<E, S> {
         // The adopted members, and when this task first saw them.
         let mut adopted = (Vec::new(), self.env.now());
         let mut poll_at = self.env.now();
-        let mut mover = Mover::default();
+        let (mut mover, mut holds) = (Mover::default(), HoldReader::default());
         loop {
             let (seen, catalog) = (self.store.health_version(), self.store.catalog());
             if adopted.0 != catalog.members {
@@ -60,6 +61,7 @@ impl<E: Env, S: Store> Controller<E, S> {
                 poll_at = self.env.now() + POLL_INTERVAL;
                 // A replica that cannot be read yet is read again with the next poll.
                 _ = self.catalogs().read(Consistency::Stale).await;
+                holds.poll(&self.env, &self.store, self.env.now() + STEP_TIMEOUT).await;
             }
             self.env.sleep(STEP_INTERVAL).await;
             if !is_busy {

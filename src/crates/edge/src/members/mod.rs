@@ -14,6 +14,7 @@ mod catalog_store;
 mod client_ids;
 mod controller;
 mod keyspace_admin;
+mod log_archive;
 mod mover;
 mod stop_check;
 pub(crate) mod archivers;
@@ -30,6 +31,7 @@ pub use catalog_store::{CatalogStore, MemberError};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};
+pub use log_archive::LogArchive;
 pub use stop_check::{Risks, StopCheck};
 
 use crate::keyspace::Store;

@@ -47,11 +47,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         details: Details,
     ) -> Result<Bytes, Status> {
         self.require_operator().await?;
-        if !(1..=URL_BYTES_MAX).contains(&request.url.len()) || request.url.contains(char::is_control) {
-            return Err(Status::invalid(format!(
-                "the URL must have 1 to {URL_BYTES_MAX} bytes, and no control character"
-            )));
-        }
+        check_url(&request.url)?;
         if request.points.len() > POINTS_MAX {
             return Err(Status::invalid("the request names too many keyspaces"));
         }
@@ -68,13 +64,21 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         let (v1::ForgetArchiverRequest { url }, _reserved) = message.decode()?;
         self.require_operator().await?;
         let _turn = take_turn(self.service)?;
-        self.encode(&v1::ForgetArchiverResponse { found: self.reports().remove(&url).await? })
+        let had_hold = self.scope.tenant().is_none() && self.log_archive(self.deadline).release(&url).await?;
+        self.encode(&v1::ForgetArchiverResponse { found: self.reports().remove(&url).await? || had_hold })
     }
 
     fn reports(&self) -> ReportStore<'_, E, S> {
         let Self { scope, deadline, .. } = *self;
         ReportStore { env: scope.env(), store: scope.store(), tenant: scope.access().keyspace(), deadline }
     }
+}
+
+pub(super) fn check_url(url: &str) -> Result<(), Status> {
+    if (1..=URL_BYTES_MAX).contains(&url.len()) && !url.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(Status::invalid(format!("the URL must have 1 to {URL_BYTES_MAX} bytes, and no control character")))
 }
 
 /// All keyspaces need the system group, so none may fill its queue.

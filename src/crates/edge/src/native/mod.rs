@@ -38,6 +38,7 @@ mod features;
 pub(super) mod health;
 pub(super) mod maintenance;
 mod keyspaces;
+mod log_archive;
 mod members;
 mod mirror;
 pub(super) mod pipeline;
@@ -142,8 +143,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
                 Answer::Frame(frame) => Ok(frame),
                 Answer::NoRoom(bytes) => {
                     let retry = Retry { call, read: pending.read, bytes, deadline };
-                    let (frame, _reserved) = Box::pin(retry.when_free(scope, budget)).await?;
-                    Ok(frame)
+                    Box::pin(retry.when_free(scope, budget)).await.map(|(frame, _reserved)| frame)
                 }
             }
         }
@@ -170,6 +170,9 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::PreviewMembers => scope.data_service(|| unary.preview_members(message)).await,
         Unary::CancelRemoval => scope.data_service(|| unary.cancel_removal(message)).await,
         Unary::CheckStop => scope.data_service(|| unary.check_stop(message)).await,
+        Unary::LogPositions => scope.data_service(|| unary.log_positions(message)).await,
+        Unary::ReadLog => scope.data_service(|| unary.read_log(message, budget)).await,
+        Unary::HoldLog => scope.data_service(|| unary.hold_log(message)).await,
         Unary::ListKeyspaces => scope.data_service(|| unary.list_keyspaces(message)).await,
         Unary::ChangeKeyspace => scope.data_service(|| unary.change_keyspace(message)).await,
         Unary::ImportKeys => scope.data_service(|| unary.import_keys(message)).await,
@@ -180,8 +183,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ExportAccounts => scope.data_service(|| unary.export_accounts(message)).await,
         Unary::ExportSettings => scope.data_service(|| unary.export_settings(message)).await,
         Unary::Snapshot => {
-            // The request may arrive long after the check of its headers.
-            unary.require_root()?;
+            unary.require_root()?; // The request may arrive long after the check of its headers.
             scope.data_service(|| unary.snapshot(message)).await
         }
         Unary::HealthCheck => health::check(scope, message),
@@ -248,6 +250,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         | Request::Transfer { .. }
         | Request::Ordered(_)
         | Request::Members
+        | Request::Log(_)
         | Request::Witnessed(_) => None,
     };
     // Without a check, nothing can wait before the shard, so the call needs no boxed future.

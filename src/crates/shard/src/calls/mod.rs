@@ -49,6 +49,7 @@ use self::term_end::TermEnd;
 use crate::calls::directory::Directory;
 use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd;
+use crate::route::log::LogRequest;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::runner_config::Config;
 use crate::share::Share;
@@ -550,6 +551,10 @@ impl Calls {
         let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
         match &pending.request {
             Request::Witnessed(Witnessed::Term) => Some((self.config.node(), None)),
+            Request::Log(LogRequest::Entries(holder, _)) => Some((*holder, None)),
+            Request::Log(_) if self.config.planted.is(PlantedBug::StalePositionArchived) => {
+                Some((moment.directory.reader(pending.shard, self.config.node(), 0)?, None))
+            }
             Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
@@ -562,6 +567,7 @@ impl Calls {
             | Request::Command(_)
             | Request::Transfer { .. }
             | Request::Members
+            | Request::Log(LogRequest::Position)
             | Request::Witnessed(_)
             | Request::Ordered(_) => to_leader,
         }

@@ -51,7 +51,7 @@ impl Pending {
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
     pub(super) fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {
-            Request::Query { .. } | Request::Members | Request::Witnessed(_) => true,
+            Request::Query { .. } | Request::Members | Request::Witnessed(_) | Request::Log(_) => true,
             // A read of the local replica cannot be lost, and may take long.
             Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
             Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {

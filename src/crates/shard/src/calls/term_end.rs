@@ -55,7 +55,11 @@ impl TermEnd {
                 etcd::Request::Change(command) => command.encode(&mut data),
                 etcd::Request::Leader(_) | etcd::Request::Read { .. } => return false,
             },
-            Request::Query { .. } | Request::Transfer { .. } | Request::Members | Request::Witnessed(_) => {
+            Request::Query { .. }
+            | Request::Transfer { .. }
+            | Request::Members
+            | Request::Witnessed(_)
+            | Request::Log(_) => {
                 return false;
             }
         }

@@ -145,6 +145,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
                 service.read(caller, call.request, cx)
             }
             Demand::Transfer(to) => self.transfers.begin(to, caller, service.state().revision(), cx),
+            Demand::Log(range) => self.export_log(&caller, range),
             Demand::Witness => cx.reply(&caller, Ok((Revision(0), Body::Members(GroupReport::default())))),
             Demand::Members => {
                 let report = super::followers::report(cx.raft, cx.turn.gives_verdicts);
@@ -166,7 +167,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
                     .then_some(FailureKind::Damaged)
             }
             Demand::AnyState => self.stale_refusal(self.cx.turn.config),
-            Demand::Transfer(_) => None,
+            Demand::Transfer(_) | Demand::Log(_) => None,
             Demand::Witness => (!raft.can_witness()).then_some(FailureKind::NoLeader),
             Demand::Members => (raft.leader() != Some(raft.id())).then_some(FailureKind::NotProposed),
         }

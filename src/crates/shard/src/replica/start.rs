@@ -82,6 +82,8 @@ pub(crate) struct Recovered<E: Env> {
     pub(crate) files: GroupFiles<E>,
     /// The reason if the table cannot be read.
     pub(crate) lost: Option<TableReadError>,
+    /// Whether the lane has the table's last entry. Its earlier ones are then committed too.
+    pub(crate) has_earlier_entries: bool,
 }
 
 impl<E: Env> ReplicaStart<E> {
@@ -136,6 +138,8 @@ fn recover<E: Env>(
         StartTable::Lost { named, source } => missing((named.index, named.term), source),
     };
     recovered.table = at;
+    let logged = recovered.terms.iter().take_while(|(first, _)| *first <= at.0).last();
+    let has_earlier_entries = recovered.last_index >= at.0 && logged.is_some_and(|(_, term)| *term == at.1);
     let members = config.members.get();
     if members.is_activated() && matches!(recovered.standing, raft::Standing::Forgetful { .. }) {
         let replica = if group.since > 0 { UNKNOWN_REPLICA } else { raft::ReplicaId::default() };
@@ -149,7 +153,7 @@ fn recover<E: Env>(
     if members.is_activated() {
         set_target(&mut raft, shard, &members);
     }
-    Ok(Recovered { raft, state, files, lost })
+    Ok(Recovered { raft, state, files, lost, has_earlier_entries })
 }
 
 /// Passes the target of an activated catalog to Raft. One of two voters can recover from the other only while

@@ -8,6 +8,7 @@ use distribkv_state::kv::{Answer, Command, Query, QueryAnswer, Refusal};
 
 use crate::members::GroupReport;
 use crate::route::etcd;
+use crate::route::log::{LogAnswer, LogRequest};
 
 /// A request to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +35,9 @@ pub enum Request {
     /// node.
     #[doc(hidden)]
     Witnessed(Witnessed),
+    /// A read of the log of a hashed shard.
+    #[doc(hidden)]
+    Log(LogRequest),
 }
 
 /// The steps of a read with a witness: see [`Raft::witnessed_index`](distribkv_raft::Raft::witnessed_index).
@@ -87,6 +91,9 @@ pub enum Body {
     /// The result of a [`Request::Members`].
     #[doc(hidden)]
     Members(GroupReport),
+    /// The result of a [`Request::Log`].
+    #[doc(hidden)]
+    Log(LogAnswer),
 }
 
 /// A failed [`Request`].
@@ -186,7 +193,7 @@ impl Request {
     #[must_use]
     pub fn is_change(&self) -> bool {
         match self {
-            Self::Query { .. } | Self::Members | Self::Witnessed(_) => false,
+            Self::Query { .. } | Self::Members | Self::Witnessed(_) | Self::Log(_) => false,
             Self::Command(_) | Self::Transfer { .. } => true,
             Self::Ordered(request) => matches!(**request, etcd::Request::Change(_)),
         }
@@ -202,6 +209,7 @@ impl Answered {
             Body::Command(answer) => answer.weight(),
             Body::Transferred { .. } | Body::Members(_) => 0,
             Body::Ordered(body) => body.weight(),
+            Body::Log(answer) => answer.weight(),
         }
     }
 }

@@ -15,6 +15,7 @@
 //!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64   8 leases
 //!                        9 keep history: revision u64   10 members
 //!                        11 term of a witness   12 witnessed read: term u64 | query…
+//!                        13 (level 3) log: see `log`
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
 //!                | body u8  1 query answer…  2 command answer…  3 transferred: leader u32
@@ -23,6 +24,7 @@
 //!                           8 leases: count u64 | lease i64…
 //!                           9 members: settled u64 | count u64 | ready node u32…
 //!                           10 (level 3): as 9 | count u32 | voter u32… | count u32 | fit node u32…
+//!                           11 (level 3) log: see `log`
 //!            1 failed: kind u8 | leader u32 (0: unknown) | retry_after_us u64 (0: unknown)
 //!                | refusal… (only kind 9) | free u64 | needed u64 (only kind 10)
 //! ask      shard u32 | node u32 | core u32 | number u64 | generation u64 | index_min u64 | offset u64
@@ -55,6 +57,7 @@ use crate::route::export::Export;
 pub use crate::route::fields::DecodeError;
 use crate::route::fields::{Reader, put_fields, put_nodes, take_nodes};
 use crate::route::hint::{Hint, HintKind, Round};
+use crate::route::log::{LogAnswer, LogRequest};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
     PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
@@ -403,6 +406,10 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
         }
         Request::Ordered(request) => encode_etcd_request(request, out),
         Request::Members => out.push(10),
+        Request::Log(request) => {
+            out.push(13);
+            request.encode(out);
+        }
         Request::Witnessed(Witnessed::Term) => out.push(11),
         Request::Witnessed(Witnessed::Read(term, query)) => {
             out.push(12);
@@ -442,6 +449,7 @@ fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
         12 => {
             Request::Witnessed(Witnessed::Read(Term(reader.u64()?), kv::Query::decode(reader.into_rest())?))
         }
+        13 => Request::Log(LogRequest::decode(reader)?),
         kind => Request::Ordered(Box::new(decode_etcd_request(kind, reader)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })
@@ -489,6 +497,10 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
             out.extend_from_slice(&leader.0.to_le_bytes());
         }
         Body::Ordered(body) => encode_etcd_body(body, out),
+        Body::Log(answer) => {
+            out.push(11);
+            answer.encode(out);
+        }
         Body::Members(GroupReport { settled, ready, votes }) => {
             put_fields(9 + u8::from(votes.is_some()), &[*settled, ready.len() as u64], out);
             out.extend(ready.iter().flat_map(|node| node.0.to_le_bytes()));
@@ -533,6 +545,7 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
             };
             reader.end().map(|()| Body::Members(GroupReport { settled, ready, votes }))
         }
+        11 => Ok(Body::Log(LogAnswer::decode(reader)?)),
         kind => Ok(Body::Ordered(Box::new(decode_etcd_body(kind, reader)?))),
     }
 }

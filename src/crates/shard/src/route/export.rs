@@ -3,6 +3,7 @@
 //! ```text
 //! export   from u32 | core u32 | shard u32 | id u64 | kind u8
 //!   to the holder   1 open: revision u64   2 keep   3 read: offset u64   4 close
+//!                   9 (level 3) open: index u64
 //!   to the reader   5 alive
 //!                   6 opened: salt u64 | revision u64 | index u64 | term u64 | length u64 | keys u64
 //!                       | bytes u64
@@ -53,6 +54,8 @@ pub enum ExportKind {
 pub enum ExportRequest {
     /// Opens a part with at least this revision. It is repeated until the part is open.
     Open(Revision),
+    /// The same with at least this index.
+    OpenAt(Index),
     /// The reader still needs the part.
     Keep,
     Read {
@@ -153,6 +156,7 @@ impl Export {
         out.u64(self.id.number);
         match &self.kind {
             ExportKind::Request(ExportRequest::Open(revision)) => put_fields(1, &[revision.0], out),
+            ExportKind::Request(ExportRequest::OpenAt(index)) => put_fields(9, &[index.0], out),
             ExportKind::Request(ExportRequest::Keep) => out.u8(2),
             ExportKind::Request(ExportRequest::Read { offset }) => put_fields(3, &[*offset], out),
             ExportKind::Request(ExportRequest::Close) => out.u8(4),
@@ -169,6 +173,7 @@ impl Export {
             2 => ExportKind::Request(ExportRequest::Keep),
             3 => ExportKind::Request(ExportRequest::Read { offset: reader.u64()? }),
             4 => ExportKind::Request(ExportRequest::Close),
+            9 => ExportKind::Request(ExportRequest::OpenAt(Index(reader.u64()?))),
             kind => ExportKind::Answer(ExportAnswer::decode(kind, id.shard, &mut reader)?),
         };
         reader.end()?;
@@ -198,7 +203,7 @@ pub(super) mod tests {
 
     /// One parcel of each kind, for the tests of the codec.
     pub(in crate::route) fn parcels() -> impl Iterator<Item = Parcel> {
-        use ExportRequest::{Close, Keep, Open, Read};
+        use ExportRequest::{Close, Keep, Open, OpenAt, Read};
         let part = BackupPart { revision: Revision(5), keys: 6, bytes: 7, ..BackupPart::omitted(ShardId(2)) };
         let answers = [
             ExportAnswer::Alive,
@@ -206,7 +211,8 @@ pub(super) mod tests {
             ExportAnswer::Piece { offset: 9, checksum: 10, data: "table".into() },
             ExportAnswer::failed("it is behind"),
         ];
-        let requests = [Open(Revision(5)), Keep, Read { offset: 9 }, Close].map(ExportKind::Request);
+        let requests =
+            [Open(Revision(5)), Keep, Read { offset: 9 }, Close, OpenAt(Index(6))].map(ExportKind::Request);
         requests.into_iter().chain(answers.map(ExportKind::Answer)).map(parcel)
     }
 

@@ -5,7 +5,7 @@
 //!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
 //!   format. [`hint`] has the parcels that save wake-ups, [`sign`] the signs of life, [`export`]
-//!   those of backups, and [`wait`] those of the waits for keys.
+//!   those of backups, [`wait`] those of the waits for keys, and [`log`] the calls of archivers.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
 //! - [`window`] detects duplicate calls.
 //!
@@ -22,6 +22,8 @@ pub mod sign;
 pub mod export;
 #[doc(hidden)]
 pub mod wait;
+#[doc(hidden)]
+pub mod log;
 pub mod call;
 pub mod etcd;
 /// The released path of [`etcd`].

@@ -259,7 +259,7 @@ impl Reply {
     /// overloaded, and the outcome of a change as unknown.
     pub fn shorten(&mut self) {
         let kind = match &self.outcome {
-            Ok(Answered { body: call::Body::Query(_), .. }) => FailureKind::Overloaded,
+            Ok(Answered { body: call::Body::Query(_) | call::Body::Log(_), .. }) => FailureKind::Overloaded,
             Ok(_) => FailureKind::OutcomeUnknown,
             Err(_) => return,
         };
@@ -323,6 +323,7 @@ impl Parcel {
                     Request::Query { .. }
                     | Request::Transfer { .. }
                     | Request::Members
+                    | Request::Log(_)
                     | Request::Witnessed(_) => 0,
                     Request::Command(command) => command.encoded_len(),
                     Request::Ordered(request) => request.weight(),

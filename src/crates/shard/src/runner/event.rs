@@ -9,6 +9,7 @@ use crate::calls::directory::LeaderUpdate;
 use crate::route::parcel::Parcel;
 use crate::status::CoreStatus;
 use crate::storage::files::TableReadError;
+use crate::storage::log_holds::LogHolds;
 use crate::storage::shared::BlocksFor;
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk};
 use crate::turn::{Notice, ReadPurpose};
@@ -80,6 +81,9 @@ pub enum MeshItem {
         number: u64,
         status: CoreStatus,
     },
+    /// The entries that archivers need.
+    #[doc(hidden)]
+    LogHolds(LogHolds),
     /// A request for a table.
     SnapshotAsk(SnapshotAsk),
     /// The answer to [`Self::SnapshotAsk`].

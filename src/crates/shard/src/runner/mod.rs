@@ -55,6 +55,7 @@ use crate::storage::files::cache::BlockCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
 use crate::storage::group::Resources;
+use crate::storage::log_holds::LogHolds;
 use crate::storage::memory::MemoryBudget;
 use crate::storage::shared::{Replicas, StateDamage};
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
@@ -128,6 +129,29 @@ impl<E: Env> Runner<E> {
         self.storage.set_memory_budget(budget, cache_bytes);
     }
 
+    /// Announces a task that reads the holds of archivers. Until its first read, this core keeps its log.
+    #[doc(hidden)]
+    pub fn expect_log_holds(&self) {
+        self.storage.hold_logs(self.log_holds().unwrap_or(LogHolds::All));
+    }
+
+    /// `None` without [`Self::expect_log_holds`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn log_holds(&self) -> Option<LogHolds> {
+        self.storage.log_holds()
+    }
+
+    /// Passes the holds to all cores.
+    #[doc(hidden)]
+    pub fn hold_logs(&self, holds: LogHolds) {
+        let config = self.config();
+        for other in (0..config.layout.cores).map(CoreId).filter(|other| *other != config.core()) {
+            self.send_mesh(other, MeshItem::LogHolds(holds.clone()));
+        }
+        self.storage.hold_logs(holds);
+    }
+
     /// Runs the event loop, the writers of the lanes and the clock. Returns after [`Self::stop`], when the
     /// lanes are sealed, or with the first failure of the log.
     pub async fn run(self) -> Result<(), RunEnd> {
@@ -197,6 +221,7 @@ impl<E: Env> Runner<E> {
                 }
             }
             MeshItem::Reserve { from, bytes } => self.storage.set_reserve(from, bytes),
+            MeshItem::LogHolds(holds) => self.storage.hold_logs(holds),
             MeshItem::StatusReply { number, status } => {
                 self.core.borrow_mut().status_questions.answer(number, status);
             }

@@ -405,7 +405,9 @@ impl Routes {
                 queue.len() < 2 * MESH_ITEMS_MAX && call.request.is_renewal()
             }
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
-            MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } => true,
+            MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } | MeshItem::LogHolds(_) => {
+                true
+            }
             MeshItem::StatusAsk { .. } | MeshItem::GroupStatusAsk { .. } | MeshItem::StatusReply { .. } => {
                 true
             }

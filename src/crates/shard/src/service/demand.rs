@@ -6,6 +6,7 @@ use distribkv_state::mvcc;
 
 use crate::route::call::{Consistency, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, After, PLAIN_ENTRY_BYTES_MAX};
+use crate::route::log::{LogRange, LogRequest};
 use crate::route::place::GroupKind;
 use crate::storage::group::Load;
 
@@ -22,6 +23,8 @@ pub(crate) enum Demand {
     Members,
     /// A follower that can confirm a read.
     Witness,
+    /// Applied entries of the log.
+    Log(LogRange),
 }
 
 impl Demand {
@@ -30,8 +33,10 @@ impl Demand {
         Some(match (request, kind) {
             (Request::Transfer { to }, _) => Self::Transfer(*to),
             (Request::Members, _) => Self::Members,
+            (Request::Log(LogRequest::Entries(_, range)), GroupKind::Hashed) => Self::Log(*range),
+            (Request::Log(LogRequest::Position), GroupKind::Hashed) => Self::Leader(FailureKind::NotProposed),
             (Request::Ordered(request), GroupKind::Etcd) => Self::of_etcd(request),
-            (Request::Ordered(_), _) | (_, GroupKind::Etcd) => return None,
+            (Request::Ordered(_) | Request::Log(_), _) | (_, GroupKind::Etcd) => return None,
             // Users and roles are small, and a permission must be revocable on a full disk.
             (Request::Command(command), _) => Self::Entry(Load {
                 grows: command.grows() && kind != GroupKind::System,
@@ -68,6 +73,7 @@ pub(crate) fn needs_leader(request: &Request) -> bool {
             etcd::Request::Read { after, .. } => matches!(after, After::ConfirmedWithin(_)),
             etcd::Request::Change(_) | etcd::Request::Leader(_) => true,
         },
+        Request::Log(request) => *request == LogRequest::Position,
         Request::Command(_) | Request::Transfer { .. } | Request::Members | Request::Witnessed(_) => true,
     }
 }

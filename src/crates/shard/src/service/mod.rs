@@ -215,6 +215,7 @@ impl Service {
             (Self::Native(it), Request::Witnessed(Witnessed::Read(term, query))) => {
                 it.read_witnessed(caller, term, query, cx)
             }
+            (Self::Native(it), Request::Log(_)) => it.read_position(caller, cx),
             (Self::Etcd(it), Request::Ordered(request)) => it.read(caller, *request, cx),
             _ => cx.fail(&caller, FailureKind::NotProposed),
         }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_base::ids::{Index, LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
@@ -25,6 +25,7 @@ use crate::storage::files::group_files::GroupFiles;
 use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
+use crate::storage::log_holds::NOT_HELD;
 use crate::storage::merges::Merges;
 use crate::storage::shares::{Memtables, Rate, WaiterMemory};
 use crate::storage::skipped_keys::SkippedKeys;
@@ -61,6 +62,11 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) guard: TaskGuard,
     /// Whether a move is copying the shard to a node.
     pub(super) has_arrival: bool,
+    /// Archivers need the entries after this one.
+    pub(super) held_after: Index,
+    /// Whether any entries that the lane has before Raft's log are committed. After a start, that log begins
+    /// at the table.
+    pub(crate) has_earlier_entries: bool,
     /// Whether an entry has had to load a separate value.
     pub(super) uses_values: bool,
     /// Whether a task reads its heads, and whether the replay of its log waits for them.
@@ -167,6 +173,8 @@ impl<E: Env> GroupStorage<E> {
             is_deleted: false,
             guard: TaskGuard::default(),
             has_arrival: false,
+            held_after: NOT_HELD,
+            has_earlier_entries: false,
             uses_values: false,
             reads_heads: false,
             waits_for_heads: false,

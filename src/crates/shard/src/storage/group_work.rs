@@ -352,7 +352,7 @@ impl<E: Env> GroupWork<'_, E> {
             self.storage.flushes.succeeded();
             if !self.is_sending_snapshot() {
                 let last = Index(self.stored().table_end().0.saturating_sub(keep_entries));
-                self.release(last);
+                self.release(last.min(self.storage.held_after));
             }
         }
         retired
@@ -398,9 +398,21 @@ impl<E: Env> GroupWork<'_, E> {
         }
     }
 
-    /// Releases the log up to an entry, or requests a table with it, unless a follower is known to lack it.
+    /// Like [`Self::unpin`], but keeps the entries that an archiver needs.
+    pub(super) fn unpin_archived(&mut self) {
+        let held_after = self.storage.held_after;
+        if held_after >= self.stored().table_end() {
+            self.unpin();
+        } else if held_after > self.raft.log_start() {
+            self.release(held_after);
+        }
+    }
+
+    /// Releases the log up to an entry, or requests a table with it, unless a follower or an archive is known
+    /// to lack it.
     pub(crate) fn release_replicated(&mut self, last: Index) {
-        if self.raft.peers().iter().any(|peer| peer.matched < last || peer.snapshot.is_some()) {
+        let is_held = last.max(self.raft.log_start()) > self.storage.held_after;
+        if is_held || self.raft.peers().iter().any(|peer| peer.matched < last || peer.snapshot.is_some()) {
             return;
         }
         if last <= self.stored().table_end() {
@@ -475,6 +487,7 @@ impl<E: Env> GroupWork<'_, E> {
         assert!(is_taken, "shard {shard}: raft refused the table to {at}");
         (self.storage.files, self.storage.views) = (files, ViewFiles::default());
         self.storage.merges = Merges::default();
+        self.storage.has_earlier_entries &= became != Installed::Restarted;
         self.storage.charge.cancel();
         state
     }

@@ -25,8 +25,9 @@ pub(crate) mod group_work;
 mod head_reader;
 mod jobs;
 mod load_queue;
+pub(crate) mod log_holds;
 pub(crate) mod memory;
-mod merge_policy;
+pub(crate) mod merge_policy;
 mod merges;
 mod scheduler;
 mod scrub;
@@ -51,6 +52,7 @@ use distribkv_log::{Lane, Space};
 use distribkv_raft::SnapshotOffer;
 
 use self::files::{GroupFiles, load};
+use self::log_holds::LogHolds;
 use self::space::Level;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
@@ -136,6 +138,7 @@ impl<E: Env> Storage<E> {
             check_at,
             has_flushed_full,
             fetching,
+            log_holds: RefCell::default(),
         });
         Rc::new(Self {
             fetcher: Fetcher::new(Rc::clone(&shared)),
@@ -280,6 +283,14 @@ impl<E: Env> Storage<E> {
         self.gauge.borrow_mut().set_other(core, bytes);
     }
 
+    pub(crate) fn log_holds(&self) -> Option<LogHolds> {
+        self.shared.log_holds.borrow().clone()
+    }
+
+    pub(crate) fn hold_logs(&self, holds: LogHolds) {
+        self.shared.log_holds.replace(Some(holds));
+    }
+
     pub(crate) fn space(&self) -> CheckedSpace {
         self.gauge.borrow().space()
     }
@@ -324,7 +335,7 @@ impl<E: Env> Storage<E> {
         let is_filling = shared.memtables.get().is_half_full() || self.memory.borrow().is_short();
         shared.check_at.set(Some(now + if is_filling { CHECK_EVERY / 4 } else { CHECK_EVERY }));
         shared.settle_requests(now);
-        let (context, level) = (shared.job_context(random), self.space().level);
+        let (context, space) = (shared.job_context(random), self.space());
         let mut replicas = shared.replicas.borrow_mut();
         if replicas.has_stopped() {
             shared.config.permits.snapshots.withdraw(shared.config.core());
@@ -336,14 +347,14 @@ impl<E: Env> Storage<E> {
         }
         let mut groups = replicas.groups();
         self.memory.borrow().charge(&mut groups, &shared.config);
-        self.memory.borrow_mut().adjust(&mut groups, shared, level != Level::Enough, now);
+        self.memory.borrow_mut().adjust(&mut groups, shared, space.level != Level::Enough, now);
         let has_work = self.memory.borrow().is_short()
             || shared.fetching.get().is_some()
             || groups.iter().any(GroupWork::has_work);
         let resumed = self.head_reader.borrow_mut().check(&mut groups, &self.shared, now);
         let lull_max = shared.config.snapshots.every / 3;
         let is_busy = self.load.borrow_mut().is_busy(|| shared.env.awake_time(), lull_max, now);
-        let jobs = Scheduler { shared, groups, level, is_busy, now }.next_jobs(&context);
+        let jobs = Scheduler { shared, groups, space, is_busy, now }.next_jobs(&context);
         for shard in resumed {
             replicas.files_changed(shard);
         }

@@ -4,10 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
+use distribkv_raft::Role;
 
-use super::space::Level;
+use super::log_holds::{NOT_HELD, have_room};
+use super::space::{CheckedSpace, Level};
+use crate::route::place::GroupKind;
 use crate::runner_config::{Config, Snapshots};
 use crate::storage::flush_round::{DueFlush, next_round};
 use crate::storage::flush_schedule::Urgency;
@@ -18,7 +22,7 @@ use crate::storage::shared::Shared;
 use crate::storage::space::SEGMENTS_MIN;
 
 /// The factor by which a lane may exceed its number of segments while a peer fetches a table of a shard in
-/// it.
+/// it, or an archiver lacks entries.
 const SENDING_FACTOR: usize = 4;
 /// The size from which the ended segments of a quiet lane are worth a flush of each of its shards.
 const QUIET_RELEASE_BYTES_MIN: u64 = 2 << 20;
@@ -33,7 +37,7 @@ pub(super) struct Scheduler<'a, E: Env> {
     pub(super) shared: &'a Shared<E>,
     /// In the order of their ids.
     pub(super) groups: Vec<GroupWork<'a, E>>,
-    pub(super) level: Level,
+    pub(super) space: CheckedSpace,
     pub(super) is_busy: bool,
     pub(super) now: Instant,
 }
@@ -42,6 +46,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
     /// Begins a round of flushes, or else the most urgent merge or collection.
     pub(super) fn next_jobs(mut self, context: &JobContext<'_>) -> Vec<Job<E>> {
         self.set_pace();
+        self.set_holds();
         for group in &mut self.groups {
             group.storage.has_arrival = context.config.has_arrival(group.storage.shard, |_| true);
             group.count_skipped_keys(self.now);
@@ -57,6 +62,20 @@ impl<'a, E: Env> Scheduler<'a, E> {
         jobs
     }
 
+    fn set_holds(&mut self) {
+        let Shared { config, lanes, log_holds, .. } = self.shared;
+        let segment_bytes = lanes.values().map(Lane::segment_bytes).max().unwrap_or(0);
+        let has_room = have_room(self.space, segment_bytes * u64::from(config.layout.lanes));
+        let holds = log_holds.borrow();
+        for group in &mut self.groups {
+            let holds = holds.as_ref().filter(|_| has_room && group.kind == GroupKind::Hashed);
+            group.storage.held_after = holds.map_or(NOT_HELD, |holds| holds.of(group.storage.shard));
+            if config.planted.is(PlantedBug::FollowerIgnoresHold) && group.raft.role() != Role::Leader {
+                group.storage.held_after = NOT_HELD;
+            }
+        }
+    }
+
     /// Jobs are slow unless a group, a core without a permit, or a disk that is short of space waits for
     /// them.
     fn set_pace(&self) {
@@ -67,7 +86,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
                 || it.storage.charge.needs_flush()
                 || !it.state.spills().is_empty()
         };
-        let is_awaited = permits.snapshots.are_awaited() || self.level != Level::Enough;
+        let is_awaited = permits.snapshots.are_awaited() || self.space.level != Level::Enough;
         let lacks_memory = self.shared.memtables.get().flush_from(0).is_some();
         self.shared.pace.set_urgent(is_awaited || lacks_memory || self.groups.iter().any(waits));
     }
@@ -92,14 +111,14 @@ impl<'a, E: Env> Scheduler<'a, E> {
             context.config.snapshots.memtable_bytes_max(),
         );
         // Each flush was only checked to fit on the disk alone.
-        if self.level != Level::Enough {
+        if self.space.level != Level::Enough {
             round.truncate(1);
         }
         self.shared.has_flushed_full.set(round[0].is_full);
         let mut jobs = Vec::new();
         for flush in round {
             let salt = if jobs.is_empty() { context.salt } else { self.shared.env.random().max(1) };
-            let is_early = flush.is_early && self.level == Level::Enough;
+            let is_early = flush.is_early && self.space.level == Level::Enough;
             let (write, merge) =
                 self.groups[flush.group].begin_flush(is_early, &JobContext { salt, ..*context }, self.now);
             jobs.push(Job {
@@ -185,7 +204,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
     /// one.
     fn unpin(&mut self) {
         let Snapshots { log_segments_max, .. } = self.shared.config.snapshots;
-        let (segments_max, while_sending) = match self.level {
+        let (segments_max, while_sending) = match self.space.level {
             Level::Enough => (log_segments_max, SENDING_FACTOR),
             Level::Reserved | Level::Exhausted => (SEGMENTS_MIN, 1),
         };
@@ -194,9 +213,12 @@ impl<'a, E: Env> Scheduler<'a, E> {
             lane.pinning(segments_max).into_iter().map(move |shard| (shard, far.contains(&shard)))
         });
         for (shard, is_far) in pinning {
+            let is_far = is_far && !self.shared.config.planted.is(PlantedBug::HoldUnbounded);
             let Some(group) = self.find(shard) else { continue };
-            if is_far || !group.is_sending_snapshot() {
+            if is_far {
                 group.unpin();
+            } else if !group.is_sending_snapshot() {
+                group.unpin_archived();
             }
         }
     }

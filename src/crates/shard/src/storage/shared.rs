@@ -22,6 +22,7 @@ use crate::storage::files::cache::SharedCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
 use crate::storage::group_work::{GroupWork, JobContext};
+use crate::storage::log_holds::LogHolds;
 use crate::storage::shares::{Memtables, WaiterMemory};
 use crate::storage::snapshot_requests::SnapshotReply;
 use crate::storage::transfer::receiver::FetchedSnapshot;
@@ -122,6 +123,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) has_flushed_full: Cell<bool>,
     /// The group whose snapshot is being fetched.
     pub(super) fetching: Cell<Option<ShardId>>,
+    /// `None`: no task reads the holds.
+    pub(super) log_holds: RefCell<Option<LogHolds>>,
 }
 
 impl<E: Env> Shared<E> {

@@ -12,7 +12,7 @@ use distribkv_raft::CopyRead;
 use crate::calls::directory::LeaderUpdate;
 use crate::calls::term_end::TermEnd;
 use crate::route::export::Export;
-use crate::route::parcel::Parcel;
+use crate::route::parcel::{CallId, Parcel};
 use crate::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use crate::runner_config::Config;
 use crate::storage::StorageWork;
@@ -95,6 +95,8 @@ pub(crate) enum ReadPurpose {
     Follower(NodeId),
     /// Copying them to a replica that has no leader.
     Copy(CopyRead),
+    /// Answering this call of an archiver, from an offset of the first entry.
+    Archive(CallId, u32),
 }
 
 /// A report to all cores of a node, other than a change of a leader.

@@ -560,6 +560,12 @@ impl KvState {
         }
     }
 
+    /// Advances the clock without an entry, for a planted bug.
+    #[doc(hidden)]
+    pub fn skip_time(&mut self, ms: u64) {
+        self.store.expiry.clock_ms += ms;
+    }
+
     /// The keys with the entries of a base, for tests.
     #[cfg(test)]
     pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {

@@ -10,10 +10,14 @@ use distribkv_env::Env;
 use super::line::{LOG_TARGET, Outcome};
 use super::topic::Topic;
 
+const LOG_READER_SECONDS: u32 = 600;
+
 #[derive(Default)]
 pub(crate) struct Limiter {
     /// Empty buckets are removed.
     buckets: RefCell<BTreeMap<(String, Topic, Outcome), Bucket>>,
+    /// For each user who reads the logs of the shards, the seconds until the next line.
+    log_readers: RefCell<BTreeMap<String, u32>>,
     is_leaking: Cell<bool>,
     suppressed: Cell<u64>,
 }
@@ -48,7 +52,7 @@ impl Limiter {
             let (limiter, timers) = (Rc::clone(self), env.clone());
             env.spawn(async move {
                 // The edge and this task have one reference each.
-                while Rc::strong_count(&limiter) > 2 || !limiter.buckets.borrow().is_empty() {
+                while Rc::strong_count(&limiter) > 2 || !limiter.is_empty() {
                     timers.sleep(Duration::from_secs(1)).await;
                     limiter.leak();
                 }
@@ -56,6 +60,16 @@ impl Limiter {
             });
         }
         handle
+    }
+
+    fn is_empty(&self) -> bool {
+        self.buckets.borrow().is_empty() && self.log_readers.borrow().is_empty()
+    }
+
+    /// An archiver reads the logs many times a second. Returns whether this read gets a line.
+    pub(super) fn admit_log_reader(&self, user: &str) -> bool {
+        let mut readers = self.log_readers.borrow_mut();
+        !readers.contains_key(user) && readers.insert(user.into(), LOG_READER_SECONDS).is_none()
     }
 
     /// Counts a line. Returns whether it may be written.
@@ -85,6 +99,10 @@ impl Limiter {
             }
         }
         buckets.retain(|_, bucket| bucket.lines > 0);
+        self.log_readers.borrow_mut().retain(|_, seconds| {
+            *seconds -= 1;
+            *seconds > 0
+        });
     }
 
     /// The suppressed lines since the start.

@@ -21,7 +21,7 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 
 use super::{Access, Caller};
-use crate::grpc::method::Services;
+use crate::grpc::method::{Services, Unary};
 use crate::grpc::{Code, Method, RawMessage, Status, etcd_error};
 
 mod limiter;
@@ -139,6 +139,10 @@ impl Entry {
         let is_omitted = match self.topic {
             // Clients with a password also log in while access control is off.
             Topic::Logins => failure.is_none_or(|status| status.code() == Code::FailedPrecondition),
+            _ if outcome == Outcome::Ok && self.method == Some(Method::Unary(Unary::ReadLog)) => {
+                let user = self.caller.as_ref().and_then(|caller| caller.credential().1);
+                !self.limiter.admit_log_reader(user.unwrap_or_default())
+            }
             _ => outcome != Outcome::Refused && self.request.get().is_some_and(|request| request.is_routine),
         };
         if !is_omitted && self.limiter.admit(&self.keyspace, self.topic, outcome) {

@@ -56,7 +56,13 @@ impl Request {
                 Some(Self { keyspace: Some(shortened(&keyspace)), ..request })
             }
             Method::Unary(
-                Unary::ImportKeys | Unary::ExportSettings | Unary::ExportAccounts | Unary::CheckStop,
+                Unary::ImportKeys
+                | Unary::ExportSettings
+                | Unary::ExportAccounts
+                | Unary::CheckStop
+                | Unary::LogPositions
+                | Unary::ReadLog
+                | Unary::HoldLog,
             ) => Some(Self { is_routine: true, ..Self::default() }),
             _ => None,
         }

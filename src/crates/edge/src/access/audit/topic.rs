@@ -46,6 +46,7 @@ impl Topic {
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),
+            LogPositions | ReadLog | HoldLog => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
             ClusterArchivers | ClusterFeatures | ClusterPlacement | ReportArchiver => None,

@@ -79,7 +79,8 @@ pub(crate) fn txn(cluster: ClusterId, answered: Answered) -> Result<v1::TxnRespo
         | Body::Query(_)
         | Body::Transferred { .. }
         | Body::Ordered(_)
-        | Body::Members(_) => {
+        | Body::Members(_)
+        | Body::Log(_) => {
             return Err(unexpected_answer("Txn"));
         }
     };
@@ -107,6 +108,7 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         | Body::Command(_)
         | Body::Transferred { .. }
         | Body::Members(_)
+        | Body::Log(_)
         | Body::Ordered(_) => {
             return Err(unexpected_answer("an operation"));
         }

@@ -20,6 +20,7 @@
 mod damage;
 mod entry_memory;
 mod idle;
+mod log_export;
 mod placed;
 mod report;
 
@@ -136,7 +137,8 @@ impl<E: Env> Replica<E> {
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
         let lane = &resources.lanes[&group.lane];
-        let Recovered { mut raft, state, files, lost } = start.recover(config, group, random)?;
+        let Recovered { mut raft, state, files, lost, has_earlier_entries } =
+            start.recover(config, group, random)?;
         if group.kind == GroupKind::System {
             raft.set_read_rounds_max(SYSTEM_READ_ROUNDS_MAX);
         }
@@ -174,6 +176,7 @@ impl<E: Env> Replica<E> {
             recovered_last: raft.last_index(),
             raft,
         };
+        replica.storage.has_earlier_entries = has_earlier_entries;
         replica.service.follow(group, config, now);
         if let Some(source) = lost {
             let mut out = Output::default();
@@ -601,6 +604,7 @@ impl<E: Env> Replica<E> {
                 let entries = self.entries_for_peer(read.fetch.to, result);
                 self.raft.copy_read(read, entries);
             }
+            (ReadPurpose::Archive(call, offset), result) => self.export_read(call, offset, result, turn),
             (ReadPurpose::Apply, Ok(entries)) => {
                 self.applying.entries_read(entries);
                 self.apply(Cost::STEP, turn);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use distribkv_base::ids::{NodeId, Revision};
+use distribkv_base::ids::NodeId;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
 
@@ -54,14 +54,15 @@ pub(super) fn receive<E: Env>(runner: &Runner<E>, reader: NodeId, id: ExportId, 
     let known = runner.core.borrow().exporters.0.get(&(reader, id)).cloned();
     let Some(requests) = known else {
         return match request {
-            ExportRequest::Open(revision) => answer(start(runner, reader, id, revision)),
+            ExportRequest::Open(revision) => answer(start(runner, reader, id, Wanted::Revision(revision))),
+            ExportRequest::OpenAt(index) => answer(start(runner, reader, id, Wanted::Index(index))),
             ExportRequest::Close => {}
             _ => answer(ExportAnswer::failed("it has restarted or closed the files; try again")),
         };
     };
     requests.ends_at.set(runner.env.now() + IDLE_MAX);
     match request {
-        ExportRequest::Open(_) => answer(requests.opened.borrow().clone()),
+        ExportRequest::Open(_) | ExportRequest::OpenAt(_) => answer(requests.opened.borrow().clone()),
         ExportRequest::Keep => answer(ExportAnswer::Alive),
         ExportRequest::Read { offset } => {
             let mut offsets = requests.offsets.borrow_mut();
@@ -75,7 +76,7 @@ pub(super) fn receive<E: Env>(runner: &Runner<E>, reader: NodeId, id: ExportId, 
     requests.changed.raise();
 }
 
-fn start<E: Env>(runner: &Runner<E>, reader: NodeId, id: ExportId, revision: Revision) -> ExportAnswer {
+fn start<E: Env>(runner: &Runner<E>, reader: NodeId, id: ExportId, wanted: Wanted) -> ExportAnswer {
     if id.shard.0 >= runner.config().layout.shards {
         return ExportAnswer::failed("it has no such shard");
     }
@@ -89,13 +90,13 @@ fn start<E: Env>(runner: &Runner<E>, reader: NodeId, id: ExportId, revision: Rev
         changed: Signal::default(),
     });
     runner.core.borrow_mut().exporters.0.insert((reader, id), Rc::clone(&requests));
-    runner.env.spawn(Exporter { runner: runner.clone(), reader, id, requests }.run(revision));
+    runner.env.spawn(Exporter { runner: runner.clone(), reader, id, requests }.run(wanted));
     ExportAnswer::Alive
 }
 
 impl<E: Env> Exporter<E> {
-    async fn run(self, revision: Revision) {
-        if let Err(failure) = self.open_and_serve(revision).await {
+    async fn run(self, wanted: Wanted) {
+        if let Err(failure) = self.open_and_serve(wanted).await {
             tracing::warn!(
                 target: LOG_TARGET, shard = %self.id.shard, to = %self.reader, %failure,
                 "cannot send a shard for the backup of another node"
@@ -105,8 +106,8 @@ impl<E: Env> Exporter<E> {
         self.runner.core.borrow_mut().exporters.0.remove(&(self.reader, self.id));
     }
 
-    async fn open_and_serve(&self, revision: Revision) -> Result<(), TableFailure> {
-        let mut wait = TableWait::new(&self.runner, self.id.shard, Wanted::Revision(revision));
+    async fn open_and_serve(&self, wanted: Wanted) -> Result<(), TableFailure> {
+        let mut wait = TableWait::new(&self.runner, self.id.shard, wanted);
         while self.is_needed() {
             if let Some(part) = wait.poll().await? {
                 // It may hold files of earlier snapshots.

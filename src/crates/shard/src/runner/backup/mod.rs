@@ -16,6 +16,9 @@
 //! system group are unused, the backup omits them and has format 1, which earlier versions read. Otherwise it
 //! has format 2, which they refuse.
 //!
+//! A backup of only the shards is the base of an archive. From level 3 on it wants an index too, because
+//! commands of sessions and of the clock take no revision, and the archive may lack their entries.
+//!
 //! Once keyspaces are enabled it has format 3, with those of a linearizable read of the catalog. Their tables
 //! are all requested before the first is read, so that they share rounds of flushes. A keyspace that is
 //! closed before its table is written fails the backup, because the system group may lack its users.
@@ -42,6 +45,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, Index, NodeId, Revision, ShardId};
 use distribkv_base::level::Level;
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::backup::{BackupHeader, BackupWriter};
 use distribkv_state::kv::{Query, QueryAnswer, ReadTxn};
@@ -52,6 +56,7 @@ use crate::members::{Catalog, Keyspaces};
 use crate::route::call::{Answered, Body, Consistency, Request};
 use crate::route::etcd::{self, After, Question};
 use crate::route::export::{Export, ExportId, ExportKind};
+use crate::route::log::{LogAnswer, LogRequest};
 use crate::route::parcel::Parcel;
 use crate::route::place::{etcd_group, system_group};
 use crate::runner::Runner;
@@ -80,6 +85,7 @@ pub struct Backup<E: Env> {
     header: BackupHeader,
     /// Whether the node was finalized when the header was written.
     is_finalized: bool,
+    is_base: bool,
     stage: Stage<E>,
     /// The names of the created keyspaces, by group.
     names: BTreeMap<ShardId, String>,
@@ -117,6 +123,7 @@ impl<E: Env> Backup<E> {
             runner,
             header,
             is_finalized: false,
+            is_base: false,
             stage: Stage::Begin,
             names,
             requested,
@@ -126,7 +133,7 @@ impl<E: Env> Backup<E> {
     /// Limits the backup to the hashed shards, before its first piece.
     #[doc(hidden)]
     pub fn omit_groups(&mut self) {
-        self.stage = Stage::BeginShards;
+        (self.stage, self.is_base) = (Stage::BeginShards, true);
     }
 
     /// The next bytes of the file, `None` after the last. An empty piece only keeps the connection alive
@@ -272,10 +279,21 @@ impl<E: Env> Backup<E> {
             let index = self.read_index(shard, self.read_deadline()).await?;
             return Ok(Search::new(&self.runner, shard, Wanted::Index(index), None));
         }
-        let query = Query::Txn(ReadTxn::default());
-        let request = Request::Query { query, consistency: Consistency::Linearizable };
-        let Answered { node, revision, .. } = self.call(shard, request, self.read_deadline()).await?;
-        Ok(Search::new(&self.runner, shard, Wanted::Revision(revision), Some(node)))
+        let mut wants_index = self.is_base && self.runner.level() >= Level::LOG_ARCHIVE;
+        if self.runner.planted().is(PlantedBug::BaseBeforeLog) {
+            wants_index = false;
+        }
+        let request = if wants_index {
+            Request::Log(LogRequest::Position)
+        } else {
+            Request::Query { query: Query::Txn(ReadTxn::default()), consistency: Consistency::Linearizable }
+        };
+        let Answered { node, revision, body, .. } = self.call(shard, request, self.read_deadline()).await?;
+        let wanted = match body {
+            Body::Log(LogAnswer::Position(position)) => Wanted::Index(position.index),
+            _ => Wanted::Revision(revision),
+        };
+        Ok(Search::new(&self.runner, shard, wanted, Some(node)))
     }
 
     /// An index of a keyspace's group that covers every acknowledged change.

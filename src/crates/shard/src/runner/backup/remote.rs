@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_base::ids::{Index, NodeId, Revision, ShardId};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 use distribkv_state::engine::backup::BackupPart;
@@ -45,6 +45,8 @@ struct Inbox {
 #[derive(Default)]
 struct Received {
     revision_min: Revision,
+    /// If it is set, the request names it in place of the revision.
+    index_min: Option<Index>,
     /// With the salt of the checksums.
     opened: Option<(BackupPart, u64)>,
     /// The offsets that are requested, and not consumed.
@@ -76,7 +78,8 @@ impl Received {
         match (answer, self.opened) {
             (ExportAnswer::Failed(reason), _) => self.fail(&reason),
             (ExportAnswer::Opened { salt, part }, None) => {
-                if part.length == 0 || part.revision < self.revision_min {
+                if part.length == 0 || part.revision < self.revision_min || Some(part.index) < self.index_min
+                {
                     return self.fail("it offered an empty or outdated table");
                 }
                 self.opened = Some((part, salt));
@@ -116,8 +119,9 @@ impl Received {
 
     /// The next sign of life. They are counted and not timed, so a stall of this node blames no holder.
     fn next_request(&mut self) -> ExportRequest {
+        let open = self.index_min.map_or(ExportRequest::Open(self.revision_min), ExportRequest::OpenAt);
         let (request, unanswered_max) = match self.opened {
-            None => (ExportRequest::Open(self.revision_min), UNANSWERED_OPENS_MAX),
+            None => (open, UNANSWERED_OPENS_MAX),
             Some(_) => (ExportRequest::Keep, UNANSWERED_KEEPS_MAX),
         };
         if self.unanswered >= unanswered_max {
@@ -129,11 +133,15 @@ impl Received {
 }
 
 impl<E: Env> RemotePart<E> {
-    /// Asks a holder for a part with at least this revision.
-    pub(super) fn request(runner: &Runner<E>, holder: NodeId, shard: ShardId, revision: Revision) -> Self {
+    /// Asks a holder for a part with at least the revision or the index of `open`.
+    pub(super) fn request(runner: &Runner<E>, holder: NodeId, shard: ShardId, open: ExportRequest) -> Self {
         let id = ExportId { core: runner.config().core(), shard, number: runner.env.random() };
         let inbox = Rc::<Inbox>::default();
-        inbox.received.borrow_mut().revision_min = revision;
+        match open {
+            ExportRequest::Open(revision) => inbox.received.borrow_mut().revision_min = revision,
+            ExportRequest::OpenAt(index) => inbox.received.borrow_mut().index_min = Some(index),
+            other => panic!("{other:?} opens nothing"),
+        }
         runner.core.borrow_mut().remote_parts.0.insert((holder, id), Rc::clone(&inbox));
         runner.env.spawn(keep_open(runner.clone(), holder, id, Rc::clone(&inbox)));
         Self { runner: runner.clone(), holder, id, inbox }

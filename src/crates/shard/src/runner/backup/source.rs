@@ -2,7 +2,7 @@
 //!
 //! The holders of a placed shard are asked one at a time: first those that stay, then leaving and arriving
 //! ones. Among equals, this node comes first, and then the leader, which has just answered. Any table with
-//! the wanted revision is correct, so an outdated catalog only costs time.
+//! the wanted state is correct, so an outdated catalog only costs time.
 //!
 //! The files of two holders differ. So no other one can continue a part whose record is written.
 
@@ -17,7 +17,7 @@ use super::LOG_TARGET;
 use super::failure::TableFailure;
 use super::local::{LocalPart, TableWait};
 use super::remote::RemotePart;
-use crate::route::export::PIECE_BYTES;
+use crate::route::export::{ExportRequest, PIECE_BYTES};
 use crate::runner::Runner;
 use crate::storage::snapshot_requests::Wanted;
 
@@ -96,10 +96,10 @@ impl<E: Env> Search<E> {
     fn ask_next(&self) -> Option<(NodeId, Attempt<E>)> {
         let (runner, own) = (&self.runner, self.runner.node());
         let node = if self.is_placed() { self.next_holder()? } else { own };
+        let remote = |open| Attempt::Remote(RemotePart::request(runner, node, self.shard, open));
         let attempt = match self.wanted {
-            Wanted::Revision(revision) if node != own => {
-                Attempt::Remote(RemotePart::request(runner, node, self.shard, revision))
-            }
+            Wanted::Revision(revision) if node != own => remote(ExportRequest::Open(revision)),
+            Wanted::Index(index) if node != own => remote(ExportRequest::OpenAt(index)),
             wanted => Attempt::Local(TableWait::new(runner, self.shard, wanted)),
         };
         Some((node, attempt))

@@ -20,6 +20,7 @@ use distribkv_state::machine::Machine;
 
 use super::ApplyStep;
 use crate::route::call::{Body, Consistency, FailureKind};
+use crate::route::log::{LogAnswer, LogPosition};
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::native::answer_gate::AnswerGate;
 use crate::service::native::expiry::SessionClock;
@@ -60,6 +61,14 @@ pub(crate) struct Native {
 struct Read {
     caller: Caller,
     query: Query,
+    /// Whether the answer is the position of the state, in place of the query's.
+    wants_position: bool,
+}
+
+impl Read {
+    fn new(caller: Caller, query: Query) -> Self {
+        Self { caller, query, wants_position: false }
+    }
 }
 
 /// A read whose index is applied, with its result so far.
@@ -150,8 +159,23 @@ impl Native {
         cx: &mut Context<'_, '_>,
     ) {
         if consistency == Consistency::Stale {
-            self.start(Read { caller, query }, cx);
-        } else if let Err((read, kind)) = self.reads.begin(Read { caller, query }, cx.raft) {
+            self.start(Read::new(caller, query), cx);
+        } else {
+            self.confirm(Read::new(caller, query), cx);
+        }
+    }
+
+    pub(super) fn read_position(&mut self, caller: Caller, cx: &mut Context<'_, '_>) {
+        let read = Read { caller, query: Query::Txn(kv::ReadTxn::default()), wants_position: true };
+        if cx.turn.config.planted.is(PlantedBug::StalePositionArchived) {
+            return self.start(read, cx);
+        }
+        self.confirm(read, cx);
+    }
+
+    /// Begins a linearizable read.
+    fn confirm(&mut self, read: Read, cx: &mut Context<'_, '_>) {
+        if let Err((read, kind)) = self.reads.begin(read, cx.raft) {
             cx.fail(&read.caller, kind);
         }
     }
@@ -165,7 +189,7 @@ impl Native {
     ) {
         match cx.raft.witnessed_index(caller.id.node, term) {
             Some(index) if self.reads.len() < cx.turn.config.limits.reads_pending_max => {
-                self.reads.wait_for(index, Read { caller, query })
+                self.reads.wait_for(index, Read::new(caller, query))
             }
             _ => self.read(caller, query, Consistency::Linearizable, cx),
         }
@@ -194,18 +218,25 @@ impl Native {
         while let Some(read) = self.reads.next_applied(self.state.applied()) {
             self.start(read, cx);
         }
-        for Read { caller, query } in self.reads.take_early(cx.raft) {
-            self.read(caller, query, Consistency::Linearizable, cx);
+        for read in self.reads.take_early(cx.raft) {
+            self.confirm(read, cx);
         }
     }
 
     fn start(&mut self, read: Read, cx: &mut Context<'_, '_>) {
-        self.step(Reading::new(read, 0), cx);
+        if !read.wants_position {
+            return self.step(Reading::new(read, 0), cx);
+        }
+        let (state, index) = (&self.state, self.state.applied());
+        let (revision, digest, keys) = (state.revision(), state.digest(), state.keys());
+        let position = cx.raft.term_at(index).map(|term| LogPosition { index, term, revision, digest, keys });
+        let answer = position.map(|it| (revision, Body::Log(LogAnswer::Position(it))));
+        cx.reply(&read.caller, answer.ok_or(FailureKind::NotProposed));
     }
 
     /// Answers a read, or loads the blocks that it needs.
     fn step(&mut self, mut reading: Reading, cx: &mut Context<'_, '_>) {
-        let Reading { read: Read { caller, query }, run, steps, pinned, loaded, .. } = &mut reading;
+        let Reading { read: Read { caller, query, .. }, run, steps, pinned, loaded, .. } = &mut reading;
         let mut blocks = cx.blocks(pinned);
         let resolved = self.state.resolve_query_in_steps(query, run, steps, &mut blocks);
         if matches!(resolved, Resolved::Done(_)) || matches!(query, Query::Scan { .. }) {
