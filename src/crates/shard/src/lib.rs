@@ -59,6 +59,8 @@ pub mod config;
 #[doc(hidden)]
 pub mod fair_queue;
 pub mod members;
+#[doc(hidden)]
+pub mod replay;
 pub mod route;
 #[doc(hidden)]
 pub mod share;
