@@ -59,6 +59,7 @@ mod plan;
 pub mod progress;
 mod redistribute;
 mod replay;
+mod replay_files;
 mod salvage;
 pub mod report;
 mod survivor;
@@ -80,6 +81,8 @@ pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
 #[doc(hidden)]
 pub use plan::Plan;
 use progress::WorkCounter;
+#[doc(hidden)]
+pub use replay::replay_limits;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,7 +23,8 @@
 //! | `link-1.16` | a frame with the health of a node, as hearsay, and the votes of a group |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` and
-//! `backup-4-level-2` are restored by the tests with processes. `events-1` is read by those of archives.)
+//! `backup-4-level-2` are restored by the tests with processes. `events-1` and `archive-entries-1`, a whole
+//! archive, are read by those of archives.)
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

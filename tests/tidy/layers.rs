@@ -47,6 +47,11 @@ const LAYERS: &[(&str, &str)] = &[
          shard::counters shard::calls shard::storage::files shard::share",
     ),
     ("shard::tables", "shard::runner_config shard::storage shard::storage::files"),
+    (
+        "shard::replay",
+        "raft state::engine state::kv state::mvcc state::machine shard::runner_config shard::storage \
+         shard::storage::files",
+    ),
     ("shard::status", "raft log env shard::storage"),
     (
         "shard::turn",
@@ -80,7 +85,8 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "archive",
         "base::input state::engine state::kv state::mvcc state::auth state::machine state::expiring \
-         state::etcd_snapshot client client::wire log shard::members shard::tables",
+         state::etcd_snapshot client client::wire raft log shard::members shard::route shard::replay \
+         shard::tables",
     ),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config shard::route edge"),
@@ -93,7 +99,8 @@ const LAYERS: &[(&str, &str)] = &[
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
          state::machine state::expiring client::tls shard shard::config shard::admission shard::route \
-         shard::tables edge shard::members shard::fair_queue state::etcd_snapshot archive distribkv::inspect",
+         shard::tables edge shard::members shard::fair_queue shard::replay state::etcd_snapshot archive \
+         distribkv::inspect",
     ),
 ];
 

@@ -167,7 +167,7 @@ pub struct RestoreArgs {
     /// With -, a backup is read from standard input.
     ///
     /// An archive restores the whole cluster: its keyspaces with their settings, the domain, the users, and
-    /// the native keys of its last backup that ended before the point.
+    /// the native keys. Those come from the last backup that ended before the point, and the entries since.
     ///
     /// The command prints the flags for the other nodes. Among them, `--pin` selects the same point of a live
     /// archive, and `--expect-cluster-id` refuses any other result.

@@ -1,11 +1,10 @@
 //! Reports the restored keys and leases that expire, because they may have ended since they were saved.
 
-use std::fs::File;
 use std::time::Duration;
 
 use distribkv::host::restore::directory::Changes;
 use distribkv_archive::source::backup::Backup;
-use distribkv_archive::source::{BackupFault, Image};
+use distribkv_archive::source::{BackupFault, BackupFile, Image};
 use distribkv_state::expiring::Expiring;
 
 use crate::event::Event;
@@ -23,7 +22,7 @@ pub fn count(image: &Image) -> Result<Expiring, BackupFault> {
     }
 }
 
-fn count_backup(file: &File, backup: &Backup) -> Result<Expiring, BackupFault> {
+fn count_backup(file: &dyn BackupFile, backup: &Backup) -> Result<Expiring, BackupFault> {
     let mut all = Expiring::default();
     for part in backup.stored_parts().filter(|part| !backup.omits(part.shard)) {
         all += backup.open(file, part.shard)?.expiring();

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
+use distribkv::host::restore::replay_limits;
 use distribkv_archive::cluster::ClusterPoint;
 use distribkv_archive::point::some_of;
 use distribkv_archive::source::keys::Snapshot;
@@ -50,7 +51,12 @@ pub fn load(
         }
     };
     let held = restore_rows::held_shards(settings, rows).collect();
-    let shards = &NewShards { count: settings.cluster.shards, may_differ: args.redistribute, held };
+    let shards = &NewShards {
+        count: settings.cluster.shards,
+        may_differ: args.redistribute,
+        held,
+        limits: replay_limits(settings),
+    };
     let loaded =
         runtime.block_on(source.cluster(&args.point, &args.omissions, shards, on_point, on_progress));
     // A pending name lookup would delay the exit.

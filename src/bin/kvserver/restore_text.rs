@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribkv::host::restore::{Restored, restored_text_with};
-use distribkv_archive::source::archived::ArchivedCluster;
+use distribkv_archive::source::archived::{ArchivedCluster, NativeKeys};
 use distribkv_archive::source::{BackupFault, Image};
 use distribkv_archive::time::Time;
 use distribkv_base::ids::{ClusterId, NodeId, Revision};
@@ -88,12 +88,9 @@ pub fn details(image: &Image, without_ports: bool) -> Result<Vec<String>, Backup
                 groups.values().map(|it| keyspace(&it.name, it.key_count(), it.revision, keyspaces, policy)),
             );
             lines.extend(domains(keyspaces));
-            lines.push(native.as_ref().map_or("native keys: none".into(), |native| {
-                let keys = native_keys(native.backup.native_keys(), native.time);
-                let side = if native.time > *time { "after" } else { "before" };
-                let distance = Duration::from_millis(time.0.abs_diff(native.time.0));
-                format!("{keys}, {} {side} the restored point", age(distance))
-            }));
+            lines.push(
+                native.as_ref().map_or("native keys: none".into(), |it| archived_native_keys(it, *time)),
+            );
         }
     }
     Ok(lines)
@@ -151,6 +148,26 @@ fn keyspace(name: &str, keys: u64, revision: Revision, all: &Keyspaces, policy: 
 fn domains(all: &Keyspaces) -> impl Iterator<Item = String> {
     let current = (!all.domain.is_empty()).then(|| format!("keyspace domain: {}", all.domain));
     current.into_iter().chain(all.former_domains().iter().map(|it| format!("former keyspace domain: {it}")))
+}
+
+/// `time` is that of the restored point.
+fn archived_native_keys(native: &NativeKeys, time: Time) -> String {
+    let (keys, saved) = (native.backup.native_keys(), native.time);
+    if let Some(log) = &native.log {
+        // An idle shard is complete beyond the point, and the newest marks may follow that of `etcd`.
+        let end = log.0.iter().filter_map(|it| Some(it.mark?.asked)).fold(time.max(saved), Time::max);
+        let ([first, last], entries) =
+            (log.covered().map(|it| it.min(end)), log.offsets().iter().sum::<u64>());
+        return format!(
+            "native keys: {keys} with all writes up to {first}, {} ago, from the backup of {saved} and \
+             {entries} entries; the points of the shards are {} ms apart",
+            age(Time::now().since(first)),
+            last.since(first).as_millis()
+        );
+    }
+    let side = if saved > time { "after" } else { "before" };
+    let distance = Duration::from_millis(time.0.abs_diff(saved.0));
+    format!("{}, {} {side} the restored point", native_keys(keys, saved), age(distance))
 }
 
 fn native_keys(keys: u64, saved: Time) -> String {

@@ -29,13 +29,12 @@ use distribkv_shard::members::Keyspace;
 use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::route::place::additional_groups;
 use distribkv_state::expiring::Expiring;
-use distribkv_state::machine::Kind;
 use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, NewNode, OldPosition, TERMS_AHEAD, create_identity, create_lane};
 use super::progress::WorkCounter;
-use super::replay::Replay;
+use super::replay::NewShard;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::{Base, ShardSource};
 #[doc(hidden)]
@@ -120,12 +119,11 @@ pub async fn restore_survivor<E: Env>(
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivors.shards.get(&shard) else { return Ok(None) };
             let keyspace = created.get(&shard).copied();
-            let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards), counter);
-            let report = replay.run(source).await?;
-            let stage = replay.mirror_stage();
+            let (replay, report) = NewShard { env, settings, dir, shard, counter }.replay(source).await?;
+            let stage = replay.state().mirror_stage();
             warnings.extend(mirror_warning(keyspace.map_or(DEFAULT_NAME, |it| &it.name), stage));
             if stage == Stage::Loading {
-                return replay.remove_intermediate().await.map(|()| None);
+                return Ok(None);
             }
             warnings.extend(keyspace.and_then(|it| warning(it, &report, replay.is_closed())));
             // An additional group that has never had a key is left out.
@@ -145,7 +143,7 @@ pub async fn restore_survivor<E: Env>(
             shards.push(report);
             let ahead = old.ahead(attempt, &layout);
             starts.insert(shard, ahead.revision);
-            expiring += replay.expiring();
+            expiring += Expiring::of(replay.state());
             replay.finish(ahead, changes.elapsed_ms.unwrap_or(0)).await.map(Some)
         };
         create_lane(env, &node, lane, &survivors.keyspaces, table_of).await?;

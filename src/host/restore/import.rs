@@ -26,7 +26,7 @@ use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::{kv, mvcc};
 
 use super::error::RestoreError;
-use super::new_lane::{write, write_run};
+use super::new_lane::write;
 
 /// The size from which the memtable is written to a run.
 const MEMTABLE_BYTES_MAX: usize = 32 << 20;
@@ -100,12 +100,14 @@ impl<'a, E: Env> Import<'a, E> {
             let run = self.runs.run(handle.table).expect("a merge reads only blocks of its runs");
             Ok(Some(run.block(handle).await?))
         };
-        let run = write_run(self.env, self.dir, frozen, &[], read_block).await?;
+        let mut merge = Merge::new(frozen, None, self.env.random().max(1));
+        let runs =
+            write(FileSink::new(self.env, self.dir, self.shard), self.shard, &mut merge, read_block).await?;
         for merged in self.runs.iter() {
             let path = self.dir.join(table_name(self.shard, merged.salt()));
             self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })?;
         }
-        Ok(TableSet { runs: vec![run], values: self.values })
+        Ok(TableSet { runs, values: self.values })
     }
 
     /// Writes the memtable to a run above the others, and its large values to value files.
@@ -120,7 +122,10 @@ impl<'a, E: Env> Import<'a, E> {
         let file_bytes_max = Snapshots::default().value_file_bytes_max();
         merge.separate(Separation { value_bytes_min, file_bytes_max, ids });
         let sink = FileSink::new(self.env, self.dir, self.shard);
-        for named in write(sink, self.shard, merge, async |_| unreachable!("a flush reads no block")).await? {
+        let written =
+            write(sink, self.shard, &mut merge, async |_| unreachable!("a flush reads no block")).await?;
+        drop(merge);
+        for named in written {
             if named.generation != salt {
                 self.values.push(named);
                 continue;

@@ -1,7 +1,6 @@
 //! Writes a lane of a restored node: one run for each shard, its value files, and a log that begins after it.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -16,10 +15,10 @@ use distribkv_shard::config::{CLUSTER_NODES_MAX, Settings};
 use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::members::{Catalog, Keyspace, Keyspaces};
 use distribkv_shard::route::place::Layout;
-use distribkv_shard::tables::membership_of;
 use distribkv_shard::tables::sink::{FileSink, SinkError};
+use distribkv_shard::tables::{Snapshots, membership_of};
 use distribkv_state::engine::table::{Block, BlockHandle, TableId};
-use distribkv_state::engine::values::ValueTable;
+use distribkv_state::engine::values::{Marks, ValueTable};
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
@@ -183,46 +182,61 @@ pub(super) async fn create_identity<E: Env>(
     Ok(())
 }
 
-/// Merges a frozen state into a durable run in `dir`, without the entries whose values have the `lost` ids.
+/// Merges all runs of a frozen state into a durable one in `dir`, and copies the values that it refers to.
 /// `read_block` returns a block of an input, or `None` if it is damaged.
-pub(super) async fn write_run<E: Env>(
+pub(super) async fn write_snapshot<E: Env>(
     env: &E,
     dir: &Path,
     frozen: Frozen,
-    lost: &[Range<u64>],
+    values: &[Rc<ValueTable>],
     read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
-) -> Result<TableRef, RestoreError> {
-    let shard = frozen.shard();
+) -> Result<TableSet, RestoreError> {
+    let (shard, mut values) = (frozen.shard(), values.to_vec());
+    values.sort_by_key(|file| (file.ids().start, file.ids().end));
     let mut merge = Merge::new(frozen, None, env.random().max(1));
-    merge.skip_values(lost.to_vec());
-    Ok(write(FileSink::new(env, dir, shard), shard, merge, read_block).await?[0])
+    merge.mark(Marks::new(values.iter().map(|file| file.ids().start), u64::MAX));
+    let runs = write(FileSink::new(env, dir, shard), shard, &mut merge, &read_block).await?;
+    let (marks, mut copies) = (Rc::new(merge.take_marks().expect("the merge was given marks")), Vec::new());
+    for inputs in joined_files(values, &marks) {
+        let id = TableId { shard, salt: env.random().max(1) };
+        let mut merge = Merge::of_values(inputs, Some(Rc::clone(&marks)), id);
+        copies.extend(write(FileSink::new(env, dir, shard), shard, &mut merge, &read_block).await?);
+    }
+    Ok(TableSet { runs, values: copies })
 }
 
-/// Copies value files to `dir` for a shard, like [`write_run`].
-pub(super) async fn copy_values<E: Env>(
-    env: &E,
-    dir: &Path,
-    shard: ShardId,
-    files: impl Iterator<Item = &Rc<ValueTable>>,
-    read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
-) -> Result<Vec<TableRef>, RestoreError> {
-    let mut copies = Vec::new();
+/// Groups the value files that have live values into files of the default size, so that their number stays
+/// within the limit of any node.
+fn joined_files(files: Vec<Rc<ValueTable>>, marks: &Marks) -> Vec<Vec<Rc<ValueTable>>> {
+    let (mut groups, mut room) = (Vec::<Vec<_>>::new(), 0);
     for file in files {
-        let id = TableId { shard, salt: env.random().max(1) };
-        let merge = Merge::of_values(vec![Rc::clone(file)], None, id);
-        copies.push(write(FileSink::new(env, dir, shard), shard, merge, &read_block).await?[0]);
+        let live = marks.live_in(&file.ids()).unwrap_or(file.content());
+        if live.values == 0 {
+            continue;
+        }
+        match groups.last_mut() {
+            Some(group) if live.bytes <= room => group.push(file),
+            _ => {
+                groups.push(vec![file]);
+                room = Snapshots::default().value_file_bytes_max();
+            }
+        }
+        room = room.saturating_sub(live.bytes);
     }
-    Ok(copies)
+    groups
+}
+
+pub(super) fn not_written(SinkError { path, source }: SinkError) -> RestoreError {
+    RestoreError::Write { path, source }
 }
 
 /// Runs a merge, and returns its files.
 pub(super) async fn write<E: Env>(
     mut sink: FileSink<'_, E>,
     shard: ShardId,
-    mut merge: Merge,
+    merge: &mut Merge,
     read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
 ) -> Result<Vec<TableRef>, RestoreError> {
-    let failed = |SinkError { path, source }| RestoreError::Write { path, source };
     loop {
         match merge.step(STEP_BYTES).map_err(|source| RestoreError::Merge { shard, source })? {
             MergeStep::Again => {}
@@ -232,10 +246,10 @@ pub(super) async fn write<E: Env>(
             },
             MergeStep::Output => {
                 while let Some(output) = merge.take_chunk() {
-                    sink.write(&output).await.map_err(failed)?;
+                    sink.write(&output).await.map_err(not_written)?;
                 }
             }
-            MergeStep::Done => return sink.finish().await.map_err(failed),
+            MergeStep::Done => return sink.finish().await.map_err(not_written),
         }
     }
 }

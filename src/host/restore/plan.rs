@@ -19,17 +19,17 @@ use distribkv_shard::route::place::system_group;
 use distribkv_state::auth::Policy;
 use distribkv_state::engine::RestoredAt;
 use distribkv_state::engine::backup::BackupPart;
+use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::etcd_snapshot::Contents;
-use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::import::{Import, TERM, policy_entries};
 use super::new_lane::{
-    AHEAD, NewNode, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, holds, write_run,
+    AHEAD, NewNode, OldPosition, TERMS_AHEAD, create_identity, create_lane, holds, write_snapshot,
 };
 use super::progress::WorkCounter;
 use super::redistribute::{Redistributed, Redistribution};
-use super::replay::Replay;
+use super::replay::NewShard;
 use crate::host::open::{snapshots, stable_hash};
 
 /// A restore whose source fits the settings. Nothing is written yet.
@@ -184,6 +184,10 @@ impl<'a> Plan<'a> {
         let mut plan = Self::new(settings, &source, attempt, from.keyspaces.clone());
         let shards = settings.cluster.shards;
         plan.level = from.native.as_ref().is_some_and(|it| it.backup.is_finalized).into();
+        // Only such a cluster has archived entries, and the new one must continue to archive them.
+        if from.native.as_ref().is_some_and(|it| it.log.is_some()) {
+            plan.level = Level::LOG_ARCHIVE;
+        }
         let etcd = &from.groups[&ShardId(shards)];
         // An earlier restore has moved all groups ahead, but the archive may show that only for `etcd`. So
         // every group moves at least as far.
@@ -278,7 +282,7 @@ impl<'a> Plan<'a> {
         counter: &WorkCounter<'_>,
     ) -> Result<TableSet, RestoreError> {
         let import = || Import::new(env, dir, group, snapshots(&self.settings.node));
-        let empty = || Replay::new(env, self.settings, dir, group, Kind::Kv, counter);
+        let empty = || NewShard { env, settings: self.settings, dir, shard: group, counter }.empty();
         match self.groups[&group].1 {
             Data::Slots(backup, file) => {
                 // The first lane exists by now, so after a crash no node starts among these files.
@@ -296,14 +300,13 @@ impl<'a> Plan<'a> {
             Data::Tables(backup, file, old_id) => {
                 let mut part = backup.open(file, old_id)?;
                 let frozen = part.freeze().restored_as(group, at, self.elapsed_ms);
-                let read_block = async |handle| {
-                    counter.copied(handle);
+                let read_block = async |handle: BlockHandle| {
+                    counter.copied(handle.length as usize);
                     Ok(Some(part.block(handle)?))
                 };
-                let runs = vec![write_run(env, dir, frozen, &[], &read_block).await?];
-                let values = copy_values(env, dir, group, part.values().iter(), &read_block).await?;
+                let files = write_snapshot(env, dir, frozen, part.values(), read_block).await?;
                 on_keys(part.key_count());
-                Ok(TableSet { runs, values })
+                Ok(files)
             }
             Data::Keys(contents, file) => import().run(contents, file, at, on_keys).await,
             Data::Archived(keyspace, file) => {
@@ -313,9 +316,7 @@ impl<'a> Plan<'a> {
             }
             Data::Policy(policy) => {
                 let mut replay = empty();
-                for entry in policy_entries(policy) {
-                    replay.apply(entry).await?;
-                }
+                replay.0.apply(&Vec::from_iter(policy_entries(policy))).await?;
                 replay.finish(at, 0).await
             }
             Data::EmptyShard => empty().finish(at, 0).await,

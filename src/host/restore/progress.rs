@@ -30,12 +30,12 @@ impl<'a> WorkCounter<'a> {
         self.add(|work| work.verified_bytes += u64::from(block.length));
     }
 
-    pub(super) fn applied(&self) {
-        self.add(|work| work.entries += 1);
+    pub(super) fn applied(&self, entries: usize) {
+        self.add(|work| work.entries += entries as u64);
     }
 
-    pub(super) fn copied(&self, block: BlockHandle) {
-        self.add(|work| work.copied_bytes += u64::from(block.length));
+    pub(super) fn copied(&self, bytes: usize) {
+        self.add(|work| work.copied_bytes += bytes as u64);
     }
 
     fn add(&self, change: impl FnOnce(&mut Work)) {

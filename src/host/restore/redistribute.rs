@@ -28,13 +28,14 @@ use distribkv_base::slot::{shard_of, shard_of_key, slot_of, slots_of};
 use distribkv_env::Env;
 use distribkv_log::{TableSet, table_name};
 use distribkv_shard::tables::Snapshots;
-use distribkv_shard::tables::sink::{FileSink, SinkError};
+use distribkv_shard::tables::sink::FileSink;
 use distribkv_state::engine::table::{Block, BlockHandle, Row, TableId, ValueRef};
 use distribkv_state::engine::values::{ValueTable, handle_of};
 use distribkv_state::engine::{MergeError, RestoredAt, Run, Sums};
 use distribkv_state::kv::redistribution::{LiveEntries, ShardWriter};
 
 use super::error::RestoreError;
+use super::new_lane::not_written;
 
 /// The most new shards of a pass. Each has some MiB of buffers.
 const PASS_SHARDS_MAX: u32 = 32;
@@ -293,8 +294,4 @@ impl<E: Env> Output<'_, E> {
         let (runs, values) = files.into_iter().partition(|file| file.generation == self.id.salt);
         Ok(TableSet { runs, values })
     }
-}
-
-fn not_written(SinkError { path, source }: SinkError) -> RestoreError {
-    RestoreError::Write { path, source }
 }

@@ -19,11 +19,10 @@ use distribkv_shard::config::Settings;
 use distribkv_shard::members::placement::CopyRules;
 use distribkv_shard::members::{Catalog, Keyspaces};
 use distribkv_shard::route::place::system_group;
-use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::progress::WorkCounter;
-use super::replay::Replay;
+use super::replay::NewShard;
 use super::survivor::{Scan, ShardSource, Survivor};
 use super::survivor_shards::{Candidates, rank, refusal};
 
@@ -195,9 +194,8 @@ async fn logged_catalog<E: Env>(
 ) -> Result<Option<Catalog>, RestoreError> {
     let dir = settings.data_dir();
     env.create_dir(&dir).await.map_err(|source| RestoreError::Write { path: dir.clone(), source })?;
-    let mut replay = Replay::new(env, settings, &dir, system_group(identity.shards), Kind::Kv, counter);
-    replay.run(source).await?;
-    let value = replay.get(Catalog::key(identity.cluster).into()).await?;
-    replay.remove_intermediate().await?;
+    let shard = system_group(identity.shards);
+    let (replay, _) = NewShard { env, settings, dir: &dir, shard, counter }.replay(source).await?;
+    let value = replay.0.get(Catalog::key(identity.cluster).into()).await?;
     Ok(value.as_deref().and_then(Catalog::decode))
 }

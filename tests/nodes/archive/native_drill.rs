@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 use distribkv::client::{Clerk, Credentials, Options, Security};
 use distribkv::tls::{Authority, ClientTls, Files};
 use distribkv::wire::v1;
+use distribkv_archive::time::Time;
 use tokio::task::JoinSet;
 
 use super::encryption::new_key_file;
+use super::native_log::restored_time;
 use super::site::{Site, new_runtime};
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::{Cluster, Process, QUICK_FLAGS};
@@ -145,24 +147,24 @@ fn drill(archiver_flags: &str, wait: impl FnOnce(&Site) -> Instant) {
 }
 
 #[test]
-fn a_restore_with_other_shards_has_the_writes_before_the_last_backup() {
-    drill("--interval 100ms --native-interval 200ms", |site| {
-        site.wait_until_archived(&["keyspace blue: 1 keys"]);
-        let backups = || site.json("archive list archive --native").len();
-        let (time, before) = (Instant::now(), backups());
-        // One backup may have begun before that time. Each is followed by a pause of nine times its duration.
-        let wait = WAIT.within(Duration::from_secs(120));
-        wait.block_until("two further backups", || observe(backups(), |count| *count >= before + 2));
-        time
+fn a_restore_with_other_shards_has_the_writes_before_its_point() {
+    drill("--interval 100ms", |site| {
+        site.wait_until_archived(&["keyspace blue: 1 keys", "with all writes"]);
+        let (instant, time) = (Instant::now(), Time::now());
+        WAIT.block_until("a later point", || {
+            let exit = site.exit_of(site.restore_command(1, "--from archive --dry-run"));
+            observe(restored_time(&exit.output), |it| *it > time)
+        });
+        instant
     });
 }
 
 #[test]
-#[ignore = "takes four minutes; `.ci/long drill` runs it"]
-fn with_default_settings_a_restore_has_every_write_that_is_two_minutes_old() {
+#[ignore = "takes a minute; `.ci/long drill` runs it"]
+fn with_default_settings_a_restore_has_every_write_that_is_fifteen_seconds_old() {
     drill("", |_| {
-        // The loss comes shortly before the next backup.
-        thread::sleep(Duration::from_secs(175));
-        Instant::now().checked_sub(Duration::from_secs(120)).expect("the load has run that long")
+        // The loss comes shortly before the next upload.
+        thread::sleep(Duration::from_secs(38));
+        Instant::now().checked_sub(Duration::from_secs(15)).expect("the load has run that long")
     });
 }

@@ -1,4 +1,4 @@
-//! The additional backups of the native keys: when they are taken, selected and thinned.
+//! The additional backups of a cluster that is not finalized: when they are taken, selected and thinned.
 
 use std::fs;
 use std::thread::sleep;
@@ -13,7 +13,7 @@ use super::site::{Site, assert_has, cluster_id, printed_flags};
 use super::source::{assert_exit, word_after};
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::web::{sum, wait_for};
-use crate::processes::{Cluster, Node, Process, free_port};
+use crate::processes::{Node, Process, free_port};
 
 const OFTEN: &str = "--native-interval 50ms";
 const DRY: &str = "--from archive --dry-run";
@@ -30,14 +30,14 @@ fn time(row: &Value, field: &str) -> Time {
     Time::parse(text(row, field)).expect("a time")
 }
 
-fn stop(site: &Site, mut archiver: Process) -> String {
+pub(super) fn stop(site: &Site, mut archiver: Process) -> String {
     archiver.signal("TERM");
     assert_exit(site.runtime.block_on(archiver.wait_for_exit()), 0, "stopped")
 }
 
 #[test]
 fn changes_are_backed_up_and_unchanged_keys_are_not() {
-    let mut site = Site::start(Cluster::new_quick(1));
+    let mut site = Site::unfinalized(1);
     fs::write(site.cluster.dir().join("key"), new_key_file().0).expect("it is writable");
     site.key = "key";
     site.run("put a 1");
@@ -78,7 +78,7 @@ fn changes_are_backed_up_and_unchanged_keys_are_not() {
 
 #[test]
 fn a_stop_saves_the_last_writes_and_the_hosts_get_one_backup() {
-    let site = &mut Site::start(Cluster::new_quick(3));
+    let site = &mut Site::unfinalized(3);
     site.run("put a 1");
     let archiver = site.archiver("");
     site.wait_until_archived(&["native keys: 1 "]);
@@ -114,7 +114,7 @@ fn a_stop_saves_the_last_writes_and_the_hosts_get_one_backup() {
 
 #[test]
 fn the_pause_follows_the_size_and_the_duration_also_after_a_restart() {
-    let site = Site::start(Cluster::new_quick(1));
+    let site = Site::unfinalized(1);
     site.run("put a 1");
     site.archive(OFTEN, &["native keys: 1 "]);
     let mut archiver = site.archiver(OFTEN);
@@ -140,8 +140,28 @@ fn the_pause_follows_the_size_and_the_duration_also_after_a_restart() {
 }
 
 #[test]
+fn the_flags_shorten_the_pause_and_a_finalization_ends_the_backups() {
+    let site = Site::unfinalized(1);
+    site.archive(OFTEN, &["native keys: 0 "]);
+    let path = site.cluster.dir().join(text(&listed(&site)[0], "url"));
+    let file = fs::File::options().write(true).open(path);
+    file.and_then(|it| it.set_len(1 << 30)).expect("a sparse file");
+    site.run("put a 1");
+    let archiver = site.archiver(&format!("{OFTEN} --native-rate 10GiB --native-time-share 100"));
+    site.wait_until_archived(&["native keys: 1 "]);
+
+    site.run("cluster finalize");
+    site.wait_until_archived(&["native keys: 1 with all writes"]);
+    let backups = listed(&site).len();
+    site.run("put b 2");
+    site.wait_until_archived(&["native keys: 2 with all writes"]);
+    stop(&site, archiver);
+    assert_eq!(listed(&site).len(), backups);
+}
+
+#[test]
 fn the_stored_rule_thins_only_while_the_cluster_answers() {
-    let mut site = Site::start(Cluster::new_quick(1));
+    let mut site = Site::unfinalized(1);
     let archiver = site.archiver("--native-thinning 1s:3650d");
     WAIT.block_until("the rule is stored", || archiver.output().contains("native backups is 1s:3650d"));
     stop(&site, archiver);

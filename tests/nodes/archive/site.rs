@@ -6,11 +6,14 @@ use std::fs;
 use std::process::Command;
 
 use distribkv::client::keyspace::Keyspace;
+use distribkv::wire::v1;
 use distribkv_archive::time::Time;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
 use super::source::{assert_exit, word_after};
+use crate::clerk_calls::connect;
+use crate::processes::tools::fixture;
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::{Cluster, Exit, Process, etcd};
 
@@ -58,12 +61,32 @@ impl Site {
         site
     }
 
+    /// A cluster without keys that is not finalized, so its archiver follows no log.
+    pub fn unfinalized(nodes: u32) -> Self {
+        let mut site = Self { shards: 1, ..Self::of(Cluster::new_quick(nodes), new_runtime()) };
+        fs::copy(fixture("backup-1"), site.cluster.dir().join("old")).expect("the fixture exists");
+        for id in site.ids() {
+            assert_exit(site.exit_of(site.restore_command(id, "--from old")), 0, "restored");
+        }
+        site.start_nodes();
+        site.runtime.block_on(async {
+            let clerk = connect(&site.cluster, None);
+            let mut scan = clerk.scan(v1::ScanRequest::default());
+            while let Some(page) = scan.next().await.expect("the cluster serves") {
+                for kv in page {
+                    clerk.delete(kv.key).await.expect("the cluster serves");
+                }
+            }
+        });
+        site
+    }
+
     fn ids(&self) -> std::ops::RangeInclusive<u32> {
         1..=self.cluster.nodes.len() as u32
     }
 
     /// Without offsets, the nodes would collide when they check the port of a keyspace.
-    fn start_nodes(&mut self) {
+    pub fn start_nodes(&mut self) {
         let shards = format!("--shards={}", self.shards);
         self.runtime.block_on(self.cluster.start_all_with(|id, command| {
             command.arg(&shards).arg(format!("--keyspace-port-offset={}", id - 1));

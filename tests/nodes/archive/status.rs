@@ -117,7 +117,7 @@ fn the_age_of_unchanged_keys_grows_only_while_the_store_fails() {
 }
 
 #[test]
-fn native_backups_are_overdue_only_while_they_fail() {
+fn native_keys_are_overdue_only_while_their_uploads_fail() {
     let (site, mock) = (Site::start(Cluster::new_quick(1)), S3Mock::start());
     let command = |line: &str| {
         let mut command = site.command(line);
@@ -142,9 +142,8 @@ fn native_backups_are_overdue_only_while_they_fail() {
     // The keys are unchanged.
     wait_for_checks(0, "");
 
-    mock.on_request(
-        |it| if it.key.contains("extra-") { Action::Fail(503, "SlowDown") } else { Action::Serve },
-    );
+    let is_native = |key: &str| key.contains("extra-") || key.contains("entries-");
+    mock.on_request(move |it| if is_native(&it.key) { Action::Fail(503, "SlowDown") } else { Action::Serve });
     site.run("put key value");
     wait_for_checks(1, "overdue");
     for check in &checks {

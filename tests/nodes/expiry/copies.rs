@@ -6,7 +6,7 @@ use super::support::{HOUR, Lifetime, SHORT, ttl_of, wait_for_stored};
 use crate::archive::site::Site;
 use crate::clerk_calls::connect;
 use crate::processes::stored::noise;
-use crate::processes::wait::{WAIT, observe};
+use crate::processes::wait::WAIT;
 use crate::processes::{Cluster, SHARDS, key_of};
 use crate::redistribution::redistribute;
 
@@ -53,15 +53,16 @@ async fn a_restore_keeps_the_times_in_any_number_of_shards() {
 fn a_renewal_alone_reaches_the_archive_and_passing_time_takes_no_backup() {
     let mut site = Site::start(Cluster::new_quick(1));
     site.run("put key v --ttl 1h");
-    let archiver = site.archiver("--native-interval 50ms");
+    let mut archiver = site.archiver("--native-interval 50ms");
     site.wait_until_archived(&["native keys: 1 "]);
     let backups = || site.json("archive list archive --native").len();
     WAIT.block_until("the key ages", || site.json("ttl key")[0]["ttl_ms"].as_u64() < Some(3_598_000));
     assert_eq!(backups(), 1);
     let renewed = Lifetime::start(2 * HOUR);
     site.run("ttl key 2h");
-    WAIT.block_until("the renewal is saved", || observe(backups(), |count| *count == 2));
-    drop(archiver);
+    archiver.signal("TERM");
+    site.runtime.block_on(archiver.wait_for_exit()).assert_prints(&["stopped"]);
+    assert_eq!(backups(), 1);
     site.run("archive verify archive");
     site.restore("--from archive");
     site.runtime.block_on(async { renewed.assert_kept(&connect(&site.cluster, None), "key").await });

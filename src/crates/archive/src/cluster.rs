@@ -1,17 +1,22 @@
-//! Finds all that a cluster had at one point: its settings, each keyspace, and a backup of the native keys.
+//! Finds all that a cluster had at one point: its settings, each keyspace, and the native keys.
 //!
 //! Invariant: a part that the archive should have is left out only if the command names it.
 
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::{Policy, ROOT};
 
 use crate::cluster_objects::{ClusterObjects, RecordName};
 use crate::error::{ArchiveError, NoPoint};
 use crate::history::{History, MARK_DISTANCE_MAX};
+use crate::log::name::folder_of;
+use crate::log::objects::StoredLog;
+use crate::log::point::{self, LogPoint};
 use crate::marker::Markers;
 use crate::name::TimelineId;
+use crate::native_age::log_id;
 pub use crate::native_backups::NativeBackup;
 use crate::native_backups::NativeBackups;
 use crate::pin::{self, Pin, PinnedPoint};
@@ -39,8 +44,8 @@ pub struct Omissions {
     /// From an archive: leaves out the keys of the native API
     #[arg(long)]
     pub without_native_keys: bool,
-    /// From an archive: takes exactly this backup of the native keys, or fails; see `kvctl archive list
-    /// --native` [default: the newest that ended before the point]
+    /// From an archive: takes exactly this backup of the native keys, without later writes, or fails; see
+    /// `kvctl archive list --native` [default: the newest that ended before the point, and the writes since]
     #[arg(long, value_name = "NAME", conflicts_with = "without_native_keys")]
     pub native_backup: Option<String>,
     /// From an archive: takes exactly the revisions, users and settings that another node has, or fails. The
@@ -58,6 +63,8 @@ pub struct ClusterPoint {
     /// The created keyspaces that are not left out.
     pub keyspaces: Vec<Point>,
     pub native: Option<NativeBackup>,
+    /// The entries to replay on that backup.
+    pub log: Option<LogPoint>,
     /// Whether the same command may select other objects on another host, because the archive still changes.
     pub is_unstable: bool,
     pub time: Time,
@@ -93,6 +100,7 @@ impl ClusterPoint {
             accounts: None,
             keyspaces: Vec::new(),
             native: None,
+            log: None,
             is_unstable: false,
             time: time.unwrap_or(history.dated.newest().time),
             warnings: etcd.warning.iter().cloned().collect(),
@@ -138,6 +146,7 @@ impl ClusterPoint {
             record: self.record.as_ref().or(self.accounts.as_ref()).map(|it| it.version),
             etcd: PinnedPoint::of(&self.etcd),
             keyspaces: self.keyspaces.iter().map(PinnedPoint::of).collect(),
+            offsets: self.log.as_ref().map(LogPoint::offsets).unwrap_or_default(),
         };
         format!("{flags} --pin {pin}")
     }
@@ -170,7 +179,7 @@ impl ClusterPoint {
         self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
         self.add_keyspaces(search, name, &record, omissions).await?;
         if !omissions.without_native_keys {
-            self.add_native(search, history, &objects, omissions.native_backup.as_deref()).await?;
+            self.add_native(search, history, &objects, omissions).await?;
         }
         self.is_unstable |= Time::now().since(self.time) < UPLOAD_DISTANCE_MAX && omissions.pin.is_none();
         self.record = Some(record);
@@ -182,18 +191,12 @@ impl ClusterPoint {
         search: &Search<'_>,
         history: &History,
         objects: &ClusterObjects,
-        pinned: Option<&str>,
+        omissions: &Omissions,
     ) -> Result<(), ArchiveError> {
         let backups = NativeBackups::beside(search.store, objects).await?;
-        if let Some(name) = pinned {
-            self.native = backups.all.into_iter().find(|it| it.name() == name);
-            return self.native.as_ref().map(drop).ok_or_else(|| {
-                ArchiveError::no_point(format!(
-                    "--native-backup {name}: timeline {} has no such backup; it may have been thinned. \
-                     Restore all nodes again with one that `kvctl archive list --native` shows",
-                    objects.timeline
-                ))
-            });
+        let log = StoredLog { store: search.store, timeline: objects.timeline };
+        if let Some(name) = &omissions.native_backup {
+            return self.add_named_native(search, log, &backups, name, omissions.pin.as_ref()).await;
         }
         let now = self.time.max(Time::now());
         let Some(backup) = backups.select(search.time, now) else {
@@ -221,6 +224,84 @@ impl ClusterPoint {
             || backups.plausible(now).next_back().is_some_and(|it| is_recent(it.end));
         self.is_unstable = missing.is_some() || (is_running && (is_recent(until) || backup.is_additional()));
         self.native = Some(backup.clone());
+        self.add_log(search, log, &backups, backup).await
+    }
+
+    async fn add_named_native(
+        &mut self,
+        search: &Search<'_>,
+        log: StoredLog<'_>,
+        backups: &NativeBackups,
+        name: &str,
+        pin: Option<&Pin>,
+    ) -> Result<(), ArchiveError> {
+        let Some(backup) = backups.all.iter().find(|it| it.name() == name) else {
+            return Err(ArchiveError::no_point(format!(
+                "--native-backup {name}: timeline {} has no such backup; it may have been thinned. Restore \
+                 all nodes again with one that `kvctl archive list --native` shows",
+                log.timeline
+            )));
+        };
+        if let Some(pin) = pin.filter(|it| !it.offsets.is_empty()) {
+            let indexes =
+                &backup.indexes_in(&log.bases().await?).ok_or_else(|| pin::missing("the native keys"))?;
+            let search =
+                point::Search { objects: &log, markers: &search.markers, time: backup.time, indexes };
+            self.log = Some(search.pinned(&pin.offsets).await?);
+        }
+        self.native = Some(backup.clone());
+        Ok(())
+    }
+
+    /// Takes a base and its entries, unless the `newest` backup has later writes.
+    async fn add_log(
+        &mut self,
+        search: &Search<'_>,
+        log: StoredLog<'_>,
+        backups: &NativeBackups,
+        newest: &NativeBackup,
+    ) -> Result<(), ArchiveError> {
+        let (bases, now) = (log.bases().await?, self.time.max(Time::now()));
+        let (until, base) = (search.time.unwrap_or(END), backups.newest_base(&bases, search.time, now));
+        let had_base =
+            search.markers.of(log_id(log.timeline, ShardId(0))).any(|it| it.mark.time > newest.end);
+        let mut found = None;
+        if let Some((base, indexes)) = &base {
+            let shards = point::Search { objects: &log, markers: &search.markers, time: base.time, indexes };
+            found = Some((*base, shards.at(until).await?));
+        }
+        let covered = found.as_ref().map(|(_, point)| point.covered()[0]).filter(|it| *it >= newest.time);
+        let reached = covered.unwrap_or(newest.time);
+        let lag_max = if search.time.is_some() { MARK_DISTANCE_MAX } else { UPLOAD_DISTANCE_MAX };
+        let is_late = self.time.since(reached) > lag_max;
+        let mut skipped = backups.plausible(now).filter(|it| it.end <= until);
+        let skipped = skipped.rfind(|it| it.is_broken_base(&bases)).filter(|it| {
+            base.as_ref().is_none_or(|(base, _)| base.time < it.time) && (is_late || covered.is_none())
+        });
+        if skipped.is_some()
+            || (had_base && base.is_none() && !backups.all.iter().any(|it| bases.has_any(it.time)))
+        {
+            return Err(ArchiveError::no_point(format!(
+                "{} has lost a record or the seal with which entries continue a backup of the native keys. \
+                 Pass --native-backup {} to restore only that backup",
+                search.store.url_of(&folder_of(log.timeline)),
+                newest.name()
+            )));
+        }
+        if is_late && (had_base || base.is_some()) {
+            let shards = found.iter().filter(|_| covered.is_some()).flat_map(|(_, point)| &point.0);
+            let cause = match shards.filter(|it| it.ends_in_gap).min_by_key(|it| it.covered) {
+                Some(it) => {
+                    format!("the entries of shard {} have a gap; other shards may have them", it.shard)
+                }
+                None => "no archiver has recorded them for this point".into(),
+            };
+            self.warnings
+                .push(format!("the native keys may lack the writes after {reached}, because {cause}"));
+        }
+        if let Some((base, point)) = found.filter(|_| covered.is_some()) {
+            (self.native, self.log) = (Some(base.clone()), Some(point));
+        }
         Ok(())
     }
 

@@ -60,6 +60,8 @@ pub struct ClusterObjects {
     pub(crate) timeline: TimelineId,
     pub records: BTreeSet<RecordName>,
     pub native: BTreeMap<Time, NativeBackup>,
+    /// For the start of a retained period, the base on which its entries are replayed.
+    pub(crate) earlier_bases: BTreeMap<Time, Time>,
 }
 
 pub(crate) fn folder_of(keyspace: &str, timeline: TimelineId) -> String {
@@ -107,7 +109,7 @@ impl ClusterObjects {
             }
         });
         listing.await?;
-        Ok(Self { folder, timeline, records, native })
+        Ok(Self { folder, timeline, records, native, earlier_bases: BTreeMap::new() })
     }
 
     #[must_use]
@@ -198,6 +200,13 @@ impl ClusterObjects {
         self.native.values().rfind(|it| it.time <= time).or(self.native.values().next())
     }
 
+    /// Whether a point in a period may need the daily backup of this time.
+    pub(crate) fn is_native_needed(&self, time: Time, period: &RangeInclusive<Time>) -> bool {
+        period.contains(&time)
+            || self.native_at(*period.start()).is_some_and(|it| it.time == time)
+            || self.earlier_bases.get(period.start()) == Some(&time)
+    }
+
     /// The paths that no point in these periods needs. Each begins at the time of a snapshot.
     pub(crate) fn expired(&self, periods: &[RangeInclusive<Time>]) -> Vec<String> {
         let mut records = Vec::from_iter(&self.records);
@@ -205,8 +214,7 @@ impl ClusterObjects {
         for period in periods {
             let needed = self.first_needed(*period.start())..=*period.end();
             records.retain(|it| !needed.contains(&it.time));
-            let first = self.native_at(*period.start()).map(|it| it.time);
-            native.retain(|it| Some(it.time) != first && !period.contains(&it.time));
+            native.retain(|it| !self.is_native_needed(it.time, period));
         }
         records.iter().map(|it| self.path_of(**it)).chain(native.iter().map(|it| it.path.clone())).collect()
     }

@@ -67,6 +67,8 @@ pub enum Damage {
     Field(#[from] DecodeError),
     #[error("revision {0} does not fit the keys before it, so it belongs to another history")]
     OtherHistory(u64),
+    #[error("its entries do not give the state that the cluster had, so it belongs to another history. {0}")]
+    OtherState(String),
     #[error("{0}. An earlier snapshot leads to the same point: move this object away, and try again")]
     Avoidable(Box<Damage>),
     #[error(transparent)]

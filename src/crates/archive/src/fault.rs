@@ -1,5 +1,6 @@
 //! Why a copy from a cluster to a store has failed.
 
+use distribkv_base::ids::ShardId;
 use distribkv_client::Error;
 
 use crate::error::ArchiveError;
@@ -27,6 +28,8 @@ pub enum Fault {
     NotUploaded,
     #[error("the node sends no events, although the keyspace has newer revisions")]
     SilentWatch,
+    #[error("shard {0} has no leader that the node reaches")]
+    SilentShard(ShardId),
     #[error("too many changes of users and settings wait for their upload")]
     RecordsWaiting,
     #[error("another cluster has answered; if that continues, correct --endpoints and restart the archiver")]

@@ -1,5 +1,5 @@
-//! Archives: snapshots of keyspaces, the events between them and the settings, in S3 or a directory.
-//! `kvctl archive run` writes them as a client, so serving nodes know nothing of them.
+//! Archives: snapshots of keyspaces, the events between them, the settings and the native keys, in S3 or a
+//! directory. `kvctl archive run` writes them as a client, so serving nodes know nothing of their formats.
 //!
 //! | module | content |
 //! |---|---|
@@ -7,7 +7,8 @@
 //! | [`time`], [`name`], [`events`], [`record`], [`marker`], [`retention`] | the formats |
 //! | [`timeline`], [`cluster_objects`] | what a listing can restore, and what has expired |
 //! | [`native_backups`], [`thinning`] | the backups of the native keys, and which of them stay |
-//! | [`native_age`] | when the next of them is overdue |
+//! | [`log`] | the entries of their shards since a backup |
+//! | [`native_age`] | when the next of either is overdue |
 //! | [`history`] | the times of a timeline |
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`pin`] | selects the same objects on another host |
@@ -36,6 +37,7 @@ mod fault;
 pub mod follow;
 pub mod history;
 mod key_file;
+pub mod log;
 pub mod marker;
 pub mod mirroring;
 pub mod name;

@@ -6,8 +6,8 @@
 //! "kvmarker" │ format u32: 1 │ count u32 × { timeline u64 │ revision u64 │ time u64 │ record u64 } │ SHA-256
 //! ```
 //!
-//! Markers show no more than the names of objects do, so they are never encrypted. One position may be
-//! that of the [native keys](crate::native_age).
+//! Markers show no more than the names of objects do, so they are never encrypted. Some positions may
+//! be those of the [native keys](crate::native_age).
 
 use distribkv_base::codec::Sink as _;
 use tokio::task::JoinSet;

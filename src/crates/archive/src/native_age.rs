@@ -2,8 +2,12 @@
 //!
 //! Unchanged keys get no backup, so the age of the newest one does not show a failure. A writer therefore
 //! adds a [`Position`] to its marker. It has the inverted id of the timeline, so earlier versions ignore it.
+//! While the logs continue a base, it adds one for each shard: the stored index, the time up to which that
+//! has all writes, and the interval in milliseconds.
 
 use std::time::Duration;
+
+use distribkv_base::ids::ShardId;
 
 use crate::marker::{Markers, Position};
 use crate::name::{Mark, TimelineId};
@@ -11,25 +15,39 @@ use crate::native_backups::NativeBackups;
 use crate::time::Time;
 use crate::timeline::CLOCK_ERROR_MAX;
 
-/// From the start of a backup to that of the next, at least this multiple of its duration passes.
-const PAUSE_FACTOR: u32 = 10;
-/// The highest average rate of the backups.
-const BYTES_PER_SECOND_MAX: u64 = 2 << 20;
 /// The default of `--native-interval`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 /// The allowance for the delay of a report, and for a retry.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// The shortest time from the start of a backup to that of an additional one.
-pub(crate) fn period_for(duration: Duration, bytes: u64) -> Duration {
-    let for_bytes = Duration::from_millis(bytes.saturating_mul(1000) / BYTES_PER_SECOND_MAX);
-    for_bytes.max(duration.saturating_mul(PAUSE_FACTOR))
+/// The limits of the backups between the daily ones.
+#[derive(Clone, Copy, Debug)]
+pub struct Pace {
+    /// The percentage of the time in which one runs. At least 1.
+    pub time_share: u8,
+    /// Their highest average rate. At least 1.
+    pub bytes_per_second: u64,
+}
+
+impl Pace {
+    pub const DEFAULT: Self = Self { time_share: 10, bytes_per_second: 2 << 20 };
+
+    /// The shortest time from the start of a backup to that of the next.
+    pub(crate) fn period_for(self, duration: Duration, bytes: u64) -> Duration {
+        let for_bytes = Duration::from_millis(bytes.saturating_mul(1000) / self.bytes_per_second);
+        for_bytes.max(duration.saturating_mul(100) / u32::from(self.time_share))
+    }
+}
+
+/// The id of a shard's position in a marker.
+pub(crate) fn log_id(timeline: TimelineId, shard: ShardId) -> TimelineId {
+    TimelineId((!timeline.0).wrapping_add(1 + u64::from(shard.0)))
 }
 
 /// The age above which a backup of this size is overdue. Archivers before 0.6.0 report no interval.
 #[must_use]
 pub fn age_max(interval: Option<Duration>, bytes: u64) -> Duration {
-    let interval = interval.unwrap_or(period_for(Duration::ZERO, bytes).max(DEFAULT_INTERVAL));
+    let interval = interval.unwrap_or(Pace::DEFAULT.period_for(Duration::ZERO, bytes).max(DEFAULT_INTERVAL));
     interval.saturating_mul(2).saturating_add(GRACE)
 }
 
@@ -67,9 +85,19 @@ impl NativePoint {
             |it: &&Position| it.record <= newest.time && it.mark.time.since(now) <= CLOCK_ERROR_MAX;
         let mark =
             markers.of(TimelineId(!timeline.0)).filter(is_valid).map(|it| it.mark).max_by_key(|it| it.time);
-        Some(Self {
+        let of_backup = Self {
             time: mark.map_or(newest.time, |it| it.time.max(newest.time)),
             age_max: age_max(mark.map(|it| Duration::from_millis(it.revision)), newest.bytes),
-        })
+        };
+        let of_shard = |shard| {
+            let plausible =
+                markers.of(log_id(timeline, shard)).filter(|it| it.mark.time.since(now) <= CLOCK_ERROR_MAX);
+            plausible.max_by_key(|it| it.mark.time)
+        };
+        let of_logs = (0..).map(ShardId).map_while(of_shard).min_by_key(|it| it.mark.time).map(|it| Self {
+            time: it.mark.time,
+            age_max: age_max(Some(Duration::from_millis(it.record.0)), 0),
+        });
+        Some(of_logs.filter(|it| it.time >= of_backup.time).unwrap_or(of_backup))
     }
 }

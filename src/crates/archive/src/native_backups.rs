@@ -15,6 +15,7 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 
 use crate::cluster_objects::ClusterObjects;
 use crate::error::ArchiveError;
+use crate::log::objects::Bases;
 use crate::name::TimelineId;
 use crate::store::Store;
 use crate::time::Time;
@@ -60,6 +61,19 @@ impl NativeBackup {
     #[must_use]
     pub fn is_additional(&self) -> bool {
         self.name().starts_with(ADDITIONAL)
+    }
+
+    /// Its index of each shard, if it is a base.
+    #[must_use]
+    pub fn indexes_in(&self, bases: &Bases) -> Option<Vec<u64>> {
+        bases.of(self.time).filter(|_| !self.is_additional())
+    }
+
+    /// Whether it was a base, and has lost its seal or one of its records.
+    #[must_use]
+    pub fn is_broken_base(&self, bases: &Bases) -> bool {
+        let is_whole = self.revisions.is_some() && bases.of(self.time).is_some();
+        !self.is_additional() && bases.has_any(self.time) && !is_whole
     }
 
     pub(crate) fn seal_path(&self, timeline: TimelineId) -> Option<String> {
@@ -137,6 +151,21 @@ impl NativeBackups {
     /// The backups in their order, without those from the future, which may be older than all others.
     pub(crate) fn plausible(&self, now: Time) -> impl DoubleEndedIterator<Item = &NativeBackup> {
         self.all.iter().filter(move |it| it.time.since(now) <= CLOCK_ERROR_MAX)
+    }
+
+    /// The newest base that has no write from after `until`, with its index of each shard.
+    #[must_use]
+    pub fn newest_base(
+        &self,
+        bases: &Bases,
+        until: Option<Time>,
+        now: Time,
+    ) -> Option<(&NativeBackup, Vec<u64>)> {
+        // Without a seal, the end is unknown.
+        let has_ended =
+            |it: &&NativeBackup| until.is_none_or(|time| it.revisions.is_some() && it.end <= time);
+        let earlier = self.plausible(now).filter(has_ended);
+        earlier.rev().find_map(|it| Some((it, it.indexes_in(bases)?)))
     }
 
     /// The newest backup that has no write from after `until`, or else the first one.

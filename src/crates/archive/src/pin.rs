@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! TIME-RECORD-REVISION.SNAPSHOT-REVISION.SNAPSHOT…    in hexadecimal; RECORD is empty if there is none
+//! …_ENTRIES.ENTRIES…                                  the replayed entries of each shard of the native keys
 //! ```
 
 use std::fmt;
@@ -22,6 +23,8 @@ pub struct Pin {
     pub(crate) etcd: PinnedPoint,
     /// The restored created keyspaces, in the order of their names.
     pub(crate) keyspaces: Vec<PinnedPoint>,
+    /// Empty if the native keys are those of a backup.
+    pub(crate) offsets: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +41,10 @@ impl Pin {
             Some(PinnedPoint { revision: number(revision)?, snapshot: Time(number(snapshot)?) })
         };
         let pin = || {
+            let (text, offsets) = match text.split_once('_') {
+                Some((text, offsets)) => (text, offsets.split('.').map(number).collect::<Option<_>>()?),
+                None => (text, Vec::new()),
+            };
             let mut parts = text.split('-');
             let time = Time(number(parts.next()?)?);
             let record = match parts.next()? {
@@ -45,7 +52,7 @@ impl Pin {
                 version => Some(number(version)?),
             };
             let etcd = point(parts.next()?)?;
-            Some(Self { time, record, etcd, keyspaces: parts.map(point).collect::<Option<_>>()? })
+            Some(Self { time, record, etcd, keyspaces: parts.map(point).collect::<Option<_>>()?, offsets })
         };
         pin().ok_or("expected the value that the restore of the first node has printed")
     }
@@ -62,6 +69,9 @@ impl fmt::Display for Pin {
         write!(f, "{:x}-{}", self.time.0, self.record.map(|it| format!("{it:x}")).unwrap_or_default())?;
         for point in [&self.etcd].into_iter().chain(&self.keyspaces) {
             write!(f, "-{:x}.{:x}", point.revision, point.snapshot.0)?;
+        }
+        for (number, offset) in self.offsets.iter().enumerate() {
+            write!(f, "{}{offset:x}", if number == 0 { '_' } else { '.' })?;
         }
         Ok(())
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use distribkv_archive::encryption::KeyArgs;
+use distribkv_archive::native_age::Pace;
 use distribkv_archive::thinning::Thinning;
-use distribkv_base::input::path;
+use distribkv_base::input::{path, size};
 
 use crate::shared::archivers::period;
 use crate::shared::backup_target::URL_HELP;
@@ -20,8 +21,8 @@ pub enum ArchiveCommand {
     ///
     /// `kvserver restore` and `kvctl keyspace restore` then restore any time or revision. A restarted command
     /// continues the archive, and several may write to it at once. It needs the role root. Users, roles and
-    /// the settings of keyspaces are saved like keys. Native keys have no history, and get a backup about
-    /// every minute while they change.
+    /// the settings of keyspaces are saved like keys. So are the native keys of a finalized cluster.
+    /// Before the finalization, they only get whole backups.
     #[command(after_help = URL_HELP)]
     Run(RunArgs),
     /// Removes a retired archiver from `kvctl status` and the status page
@@ -38,14 +39,14 @@ pub enum ArchiveCommand {
         /// The archive
         #[arg(value_parser = path::parser())]
         url: PathBuf,
-        /// Prints the backups of the native keys instead
+        /// Prints the backups of the native keys instead, and how far entries continue each
         #[arg(long)]
         native: bool,
     },
     /// Reads and checks an archive, a backup or a snapshot; needs no cluster
     ///
     /// The exit status is 1 if an object is damaged or the archive has a gap. TMPDIR, or else /var/tmp, needs
-    /// space for one snapshot and the events after it.
+    /// space for one snapshot and the events after it, and for a backup and the entries of one shard.
     #[command(after_help = URL_HELP)]
     Verify(VerifyArgs),
 }
@@ -61,7 +62,7 @@ pub struct VerifyArgs {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub without_keyspace: Vec<String>,
     /// Exits with status 1 if the last point of the native keys is older, or missing. Without it, an overdue
-    /// backup causes only a warning
+    /// point causes only a warning
     #[arg(long, value_parser = period, value_name = "TIME")]
     pub max_age: Option<Duration>,
 }
@@ -88,11 +89,21 @@ pub struct RunArgs {
     /// Starts with snapshots and a backup of the native keys, even if none is due
     #[arg(long)]
     pub snapshot_now: bool,
-    /// The shortest time between two backups of native keys that change. It grows with their size, so that
-    /// they take at most a tenth of the time, and 2 MiB/s on average
+    /// The shortest time between two further backups of the native keys. They follow a gap in their entries,
+    /// or any change in a cluster that is not finalized. The next two flags lengthen it for many keys
     #[arg(long, value_parser = values::duration, default_value = "1m", value_name = "TIME")]
     pub native_interval: Duration,
-    /// Which of those additional backups stay: from each AGE on, the last of each PERIOD. The archive stores
+    /// Those backups run for at most this percentage of the time
+    #[arg(long, value_parser = percent, default_value_t = Pace::DEFAULT.time_share, value_name = "PERCENT")]
+    pub native_time_share: u8,
+    /// Those backups upload at most this much a second, on average
+    #[arg(long, value_parser = rate, default_value = "2MiB", value_name = "SIZE")]
+    pub native_rate: u64,
+    /// Exits with status 3 if the last backup of the native keys is unfinished at a stop. Without it, that is
+    /// only a warning if their backups take more than 6 s
+    #[arg(long)]
+    pub require_last_backup: bool,
+    /// Which backups without entries stay: from each AGE on, the last of each PERIOD. The archive stores
     /// this rule for all later runs [default: the stored one, or 30m:10m,3h:1h,1d:1d]
     #[arg(long, value_parser = Thinning::parse, value_name = "AGE:PERIOD,...")]
     pub native_thinning: Option<Thinning>,
@@ -103,4 +114,16 @@ pub struct RunArgs {
     pub key: KeyArgs,
     #[command(flatten)]
     pub wait: WaitFlag,
+}
+
+fn percent(text: &str) -> Result<u8, &'static str> {
+    let number = text.trim().trim_end_matches('%').trim().parse().ok();
+    number.filter(|it| (1..=100).contains(it)).ok_or("expected a whole number from 1 to 100")
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    match size::parse(text.trim().trim_end_matches("/s")).map_err(|error| error.to_string())? {
+        ..1024 => Err("expected at least 1KiB, such as 50MiB".into()),
+        bytes => Ok(bytes),
+    }
 }

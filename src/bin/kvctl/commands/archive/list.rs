@@ -16,6 +16,7 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::size::Size;
 use serde_json::json;
 
+use super::native_log::{Continued, continued_bases};
 use crate::shared::backup_target::EXTENSION;
 use crate::shared::escape::escape;
 use crate::shared::failure::Failure;
@@ -81,6 +82,7 @@ pub async fn list(url: &Path, native: bool, only: Option<&str>, format: Format) 
         for History { dated: timeline, .. } in History::list_all(&store, keyspace, &markers).await? {
             let backups = NativeBackups::list(&store, keyspace, timeline.id).await?;
             let newest = timeline.newest();
+            let continued = continued_bases(&store, timeline.id, &backups, &markers).await?;
             for Row { kind, revisions: [first, last], times } in rows_of(&timeline) {
                 let is_within = |revision| (first..=last).contains(&revision);
                 let snapshots =
@@ -89,8 +91,10 @@ pub async fn list(url: &Path, native: bool, only: Option<&str>, format: Format) 
                 let (count, bytes) = (snapshots.clone().count(), snapshots.chain(events).sum::<u64>());
                 let (id, [from, to]) = (timeline.id.to_string(), times.map(|it| it.to_string()));
                 let until = (last < newest.revision).then_some(times[1]);
-                let native =
-                    backups.select(until, newest.time.max(Time::now())).map(|it| it.time.to_string());
+                let of_entries = continued.iter().filter(|it| until.is_none_or(|end| it.backup.end <= end));
+                let of_entries = of_entries.map(|it| until.unwrap_or(it.time()).min(it.time())).max();
+                let native = backups.select(until, newest.time.max(Time::now())).map(|it| it.time);
+                let native = native.max(of_entries).map(|it| it.to_string());
                 objects.push(
                     json!({"kind": kind, "keyspace": keyspace, "timeline": id, "from": from, "to": to,
                     "first_revision": first, "last_revision": last, "snapshots": count, "bytes": bytes,
@@ -125,25 +129,31 @@ pub async fn list(url: &Path, native: bool, only: Option<&str>, format: Format) 
 async fn list_native(store: &Store, format: Format) -> Result<(), Failure> {
     contents_of(store, Some(DEFAULT_NAME)).await?;
     let thinning = Thinning::read(store).await?.map(|it| it.to_string());
-    let mut table = Table::new(&["TIMELINE", "NAME", "FROM", "TO", "SIZE", "THINNING"]);
+    let markers = Markers::read(store).await?;
+    let mut table =
+        Table::new(&["TIMELINE", "NAME", "FROM", "TO", "SIZE", "THINNING", "ENTRIES TO", "ENTRIES"]);
     for id in timelines_in(store, DEFAULT_NAME).await? {
-        for backup in NativeBackups::list(store, DEFAULT_NAME, id).await?.all {
+        let backups = NativeBackups::list(store, DEFAULT_NAME, id).await?;
+        let continued = continued_bases(store, id, &backups, &markers).await?;
+        for (number, backup) in (1..).zip(&backups.all) {
             let (id, name) = (id.to_string(), backup.name().to_owned());
-            let [from, to] = [backup.time, backup.end].map(|it| it.to_string());
+            // The last row shows the newest point, from which `--elapsed` counts.
+            let newest = continued.last().filter(|_| number == backups.all.len()).map(Continued::time);
+            let [from, to, end] = [backup.time, backup.end.max(newest.unwrap_or_default()), backup.end]
+                .map(|it| it.to_string());
             let thinning = if backup.is_additional() { thinning.clone() } else { None };
+            let entries = continued.iter().find(|it| it.backup.path == backup.path);
+            let (entries_to, entry_bytes) = entries.map(|it| (it.time().to_string(), it.bytes())).unzip();
             if format == Format::Json {
                 print_json(&json!({"kind": "native", "timeline": id, "name": name, "from": from, "to": to,
                     "bytes": backup.bytes, "additional": backup.is_additional(), "thinning": thinning,
-                    "url": store.url_of(&backup.path)}))?;
+                    "url": store.url_of(&backup.path), "end": end, "entries_to": entries_to,
+                    "entry_bytes": entry_bytes}))?;
             }
-            table.row(vec![
-                id,
-                name,
-                from,
-                to,
-                Size(backup.bytes).to_string(),
-                thinning.unwrap_or("-".into()),
-            ]);
+            let optional = [thinning, entries_to, entry_bytes.map(|it| Size(it).to_string())];
+            let mut row = vec![id, name, from, to, Size(backup.bytes).to_string()];
+            row.extend(optional.map(|it| it.unwrap_or("-".into())));
+            table.row(row);
         }
     }
     if format == Format::Json { Ok(()) } else { print(&table.render()) }

@@ -2,6 +2,7 @@
 
 pub mod args;
 mod list;
+mod native_log;
 mod run;
 mod verify;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use distribkv_archive::Fault;
 use distribkv_archive::archiver::{Config, Metrics, Writers};
+use distribkv_archive::native_age::Pace;
 use distribkv_archive::stage::unless_mirrored;
 use distribkv_archive::store::Store;
 use distribkv_archive::time::Time;
@@ -54,6 +55,8 @@ pub async fn run(context: &Context, args: RunArgs) -> Result<(), Failure> {
         snapshot_interval: args.snapshot_interval,
         snapshot_now: args.snapshot_now,
         native_interval: args.native_interval,
+        native_pace: Pace { time_share: args.native_time_share, bytes_per_second: args.native_rate },
+        requires_last_backup: args.require_last_backup,
         native_thinning: args.native_thinning,
         data_timeout: context.data_timeout,
         log: |text| log(text),

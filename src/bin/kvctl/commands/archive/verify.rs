@@ -7,12 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use distribkv::host::restore::{self, BackupFile, RestoreError};
-use distribkv_archive::ArchiveError;
 use distribkv_archive::ambiguity::selected_object;
 use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
 use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
 use distribkv_archive::encryption::{Key, decrypt, is_encrypted};
 use distribkv_archive::history::History;
+use distribkv_archive::log::entries;
+use distribkv_archive::log::objects::StoredLog;
 use distribkv_archive::marker::Markers;
 use distribkv_archive::name::{EventsName, Mark, Name};
 use distribkv_archive::native_age::NativePoint;
@@ -25,6 +26,7 @@ use distribkv_archive::source::spool;
 use distribkv_archive::store::{Store, is_url};
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
+use distribkv_archive::{ArchiveError, events};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::size::Size;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
@@ -32,6 +34,7 @@ use serde_json::json;
 
 use super::args::VerifyArgs;
 use super::list::contents_of;
+use super::native_log::continued_bases;
 use crate::shared::failure::Failure;
 use crate::shared::print::{Format, note, start_progress};
 
@@ -222,10 +225,43 @@ impl Verifier {
                 self.failed(error)?;
             }
         }
-        for backup in NativeBackups::list(store, &timeline.keyspace, timeline.id).await?.all {
-            match download(store, &backup.path, backup.bytes).await {
-                Ok(file) => self.file(&store.url_of(&backup.path), &file)?,
-                Err(error) => self.failed(error)?,
+        self.native_keys(store, timeline, from).await
+    }
+
+    /// Verifies each backup, and replays its entries. Those before `from` may have expired.
+    async fn native_keys(&mut self, store: &Store, timeline: &Timeline, from: Time) -> Result<(), Failure> {
+        let markers = Markers::read(store).await?;
+        let backups = NativeBackups::list(store, &timeline.keyspace, timeline.id).await?;
+        let continued = continued_bases(store, timeline.id, &backups, &markers).await?;
+        let first_whole = continued.iter().rposition(|it| it.backup.time <= from).unwrap_or(0);
+        let log = StoredLog { store, timeline: timeline.id };
+        // The markers may be an interval behind the objects.
+        if let Some((point, last)) = self.native.as_mut().zip(continued.last()) {
+            point.time = point.time.max(last.time().min(self.started));
+        }
+        let bases = log.bases().await?;
+        for backup in &backups.all {
+            if backup.is_broken_base(&bases) {
+                self.report("damaged", &store.url_of(&backup.path), "its seal or a record in _log is lost")?;
+            }
+            let earlier_problems = self.problems.len();
+            let file = match download(store, &backup.path, backup.bytes).await {
+                Ok(file) => file,
+                Err(error) => {
+                    self.failed(error)?;
+                    continue;
+                }
+            };
+            self.file(&store.url_of(&backup.path), &file)?;
+            let position = continued.iter().position(|it| it.backup.path == backup.path);
+            let Some(position) = position.filter(|_| self.problems.len() == earlier_problems) else {
+                continue;
+            };
+            let on_progress = &mut |line: &dyn Fn() -> String| self.progress.show(line);
+            for (result, url, detail) in
+                continued[position].verify(log, file, position >= first_whole, on_progress).await?
+            {
+                self.report(result, &url, detail)?;
             }
         }
         Ok(())
@@ -350,7 +386,7 @@ impl Verifier {
         let unread = |error| Failure::Read(url.into(), error);
         let length = file.metadata().map_err(unread)?.len();
         let start = file.read_at(0, MAGIC_END).map_err(unread)?;
-        if start.starts_with(distribkv_archive::events::MAGIC) {
+        if start.starts_with(events::MAGIC) || start.starts_with(entries::MAGIC) {
             return Err(unread(std::io::Error::other("it is a part of an archive: name the whole archive")));
         }
         if !is_snapshot(&start) {

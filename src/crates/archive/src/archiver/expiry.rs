@@ -7,12 +7,15 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use distribkv_base::keyspace::DEFAULT_NAME;
 use tokio::time::sleep;
 
 use super::shared::Archiver;
 use crate::cluster_objects::ClusterObjects;
 use crate::error::ArchiveError;
 use crate::history::History;
+use crate::log::expiry::{delete_expired, keep_earlier_bases};
+use crate::log::objects::StoredLog;
 use crate::marker::{self, MARKERS_MAX, Markers};
 use crate::name::{Name, TimelineId};
 use crate::retention::{Retentions, text_of};
@@ -95,7 +98,7 @@ async fn delete_in(
     let store = &archiver.store;
     let history =
         History::new(Listing::read(store, keyspace, id, 0).await?, &Markers::default(), archiver.now());
-    let objects = ClusterObjects::list(store, keyspace, id).await?;
+    let mut objects = ClusterObjects::list(store, keyspace, id).await?;
     store.remove_abandoned(&format!("{keyspace}/{id}")).await;
     store.remove_abandoned(&objects.folder).await;
     let limit = archiver.passed_time().minus(retention);
@@ -107,6 +110,10 @@ async fn delete_in(
         let idle = markers.of(id).map(|it| it.mark).filter(|it| it.revision == end.revision);
         periods.push(start.time..=objects.end_of_span(idle.map(|it| it.time).fold(end.time, Time::max)));
     }
+    let log = StoredLog { store, timeline: id };
+    if keyspace == DEFAULT_NAME {
+        keep_earlier_bases(log, &mut objects, &periods, archiver.now()).await?;
+    }
     let others = objects.expired(&periods);
     let path_of = |name: &Name| history.stored.path_of(history.stored_name(*name));
     let mut count = 0;
@@ -114,6 +121,9 @@ async fn delete_in(
     for paths in [snapshots.iter().map(path_of).collect(), events.iter().map(path_of).collect(), others] {
         store.delete(&paths).await?;
         count += paths.len();
+    }
+    if keyspace == DEFAULT_NAME {
+        count += delete_expired(log, &objects, &periods, limit).await?;
     }
     if count > 0 {
         archiver.log(format_args!("keyspace {keyspace}: deleted {count} expired objects of timeline {id}"));

@@ -47,6 +47,7 @@ pub async fn beat(archiver: &Archiver) -> Result<(), Fault> {
     {
         positions.push(schedule.position(restorable));
     }
+    positions.extend(archiver.log_positions.borrow().iter());
     let path = marker::path_of(time, archiver.id);
     archiver.put_and_observe(&path, marker::encode(&positions).into()).await?;
     archiver.confirmed.set(time);

@@ -85,14 +85,16 @@ fn text_of(archiver: &Archiver) -> String {
     let oldest = sources.values().map(|it| it.restorable.get()).chain(archiver.unlisted_since.get());
     let age = archiver.now().since(oldest.fold(archiver.confirmed.get(), Ord::min)).as_secs_f64();
     let retention = archiver.retention.get().unwrap_or_default().as_secs_f64();
-    let native_age = archiver.native_restorable.get().map(|it| archiver.now().since(it));
+    let native_age = archiver.native_point().map(|it| archiver.now().since(it));
     let native_age = native_age.unwrap_or(archiver.started.elapsed()).as_secs_f64();
+    let follows_logs = f64::from(u8::from(archiver.follows_logs()));
     let metrics = [
         ("restorable_age_seconds", "Highest age of a keyspace's newest restorable point.", age),
         ("native_restorable_age_seconds", "Age of the native keys' newest restorable point.", native_age),
+        ("native_log_active", "1 while entries continue a backup of the native keys.", follows_logs),
         ("keyspaces", "Keyspaces that are archived.", sources.len() as f64),
         ("retention_seconds", "The stored retention. 0: nothing expires.", retention),
-        ("gaps_total", "Times that events or settings were lost.", counters.gaps.get() as f64),
+        ("gaps_total", "Times that events, entries or settings were lost.", counters.gaps.get() as f64),
         ("failures_total", "Failed attempts, which are repeated.", counters.failures.get() as f64),
         ("snapshots_total", "Stored snapshots.", counters.snapshots.get() as f64),
         ("native_backups_total", "Stored backups of the native keys.", counters.native_backups.get() as f64),

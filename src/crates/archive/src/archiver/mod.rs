@@ -6,10 +6,11 @@
 //!  ├─► heartbeat ─► markers                   marks ──────┘           └──────► records
 //!  ├─► expiry                                 snapshots ─────────────────────► snapshots
 //!  └─► metrics, report                        native, only for etcd ─────────► backups ◄─ thinner
+//!                                            log, only for etcd ────────────► entries
 //! ```
 //!
-//! All of it runs on one thread, in a `LocalSet`. The cluster's history is the only buffer beyond a batch, so
-//! a slow archive delays no write and no compaction.
+//! All of it runs on one thread, in a `LocalSet`. The cluster's history and its logs are the only buffers
+//! beyond a batch, so a slow archive delays no write and no compaction.
 
 mod batch;
 pub mod clock;
@@ -19,6 +20,8 @@ mod expiry;
 mod follower;
 mod header;
 mod heartbeat;
+mod log;
+mod log_progress;
 mod metrics;
 mod native;
 mod pause;

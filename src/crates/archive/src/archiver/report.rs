@@ -60,10 +60,12 @@ async fn keep_reporting(archiver: Rc<Archiver>, client: Keyspaces) {
 }
 
 fn with_details(archiver: &Archiver, report: ReportArchiverRequest) -> ReportArchiverDetailsRequest {
+    let of_backups = archiver.native_schedule.get().map(|it| it.interval).unwrap_or_default();
+    let interval = if archiver.follows_logs() { archiver.config.interval } else { of_backups };
     ReportArchiverDetailsRequest {
         report: Some(report),
         backup_format: BACKUP_FORMAT,
-        native_interval_ms: archiver.native_schedule.get().map_or(0, |it| it.interval.as_millis() as u64),
+        native_interval_ms: interval.as_millis() as u64,
     }
 }
 
@@ -80,7 +82,7 @@ fn report_of(archiver: &Archiver) -> ReportArchiverRequest {
     let time_of = |source: &Followed| source.has_point.get().then_some(source.restorable.get());
     let mut points: Vec<_> = sources.values().map(|it| point(&it.name, time_of(it))).collect();
     if sources.contains_key(DEFAULT_NAME) {
-        points.push(point("native", archiver.native_restorable.get()));
+        points.push(point("native", archiver.native_point()));
     }
     let url = reported_url(&archiver.store.url_of(""));
     ReportArchiverRequest { url, run: archiver.id, stopped: false, points }

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use super::batch::Batch;
 use super::end::End;
+use super::log_progress::LogProgress;
 use super::records::Records;
 use super::shared::{Archiver, Followed, Retries};
 use crate::cluster_objects::{ClusterObjects, folder_of};
@@ -44,6 +45,7 @@ pub struct Session<'a> {
     /// Whether a listing or this session's own snapshot has confirmed `base`.
     pub is_base_checked: Cell<bool>,
     pub native: NativeProgress,
+    pub log: LogProgress,
     /// The bytes of the events since the newest snapshot.
     pub event_bytes: Cell<u64>,
     pub continuity: Cell<Continuity>,
@@ -100,6 +102,7 @@ impl<'a> Session<'a> {
             records: RefCell::default(),
             is_base_checked: Cell::default(),
             native: NativeProgress::default(),
+            log: LogProgress::default(),
             continuity: Cell::default(),
             removals: archiver.removals.get(),
             awaited: Cell::default(),

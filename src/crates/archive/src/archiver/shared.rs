@@ -22,7 +22,7 @@ use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::TimelineId;
-use crate::native_age::Schedule;
+use crate::native_age::{Pace, Schedule};
 use crate::record::Record;
 use crate::stage::unless_mirrored;
 use crate::store::Store;
@@ -51,6 +51,8 @@ pub struct Config {
     pub snapshot_interval: Duration,
     pub snapshot_now: bool,
     pub native_interval: Duration,
+    pub native_pace: Pace,
+    pub requires_last_backup: bool,
     /// `None`: the stored one.
     pub native_thinning: Option<Thinning>,
     /// The longest time for which a node may send no data of a snapshot.
@@ -70,9 +72,13 @@ pub struct Archiver {
     /// Whether the last node that was asked exports its settings.
     pub has_settings: Cell<bool>,
     pub for_backups: Clerk,
-    /// The archive can restore all native writes up to this time. `None`: it has no backup of them.
+    /// The newest backup has all native writes up to this time. `None`: there is none.
     pub native_restorable: Cell<Option<Time>>,
     pub native_schedule: Cell<Option<Schedule>>,
+    /// The same for a base with its entries.
+    pub log_restorable: Cell<Option<Time>>,
+    /// The shards' part of the next marker. Empty unless their entries continue a base.
+    pub log_positions: RefCell<Vec<Position>>,
     /// Since when the keyspaces cannot be listed, so that a new one may be missing.
     pub unlisted_since: Cell<Option<Time>>,
     /// The path of this run's marker, and its time.
@@ -158,6 +164,8 @@ impl Archiver {
             config,
             native_restorable: Cell::default(),
             native_schedule: Cell::default(),
+            log_restorable: Cell::default(),
+            log_positions: RefCell::default(),
             unlisted_since: Cell::default(),
             marker: Mutex::default(),
             confirmed: Cell::default(),
@@ -184,6 +192,15 @@ impl Archiver {
 
     pub fn warn(&self, text: impl Display) {
         (self.config.warn)(&text);
+    }
+
+    /// The archive can restore all native writes up to this time.
+    pub fn native_point(&self) -> Option<Time> {
+        self.native_restorable.get().map(|it| it.max(self.log_restorable.get().unwrap_or_default()))
+    }
+
+    pub fn follows_logs(&self) -> bool {
+        !self.log_positions.borrow().is_empty()
     }
 
     pub fn list_interval(&self) -> Duration {

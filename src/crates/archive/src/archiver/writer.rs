@@ -267,7 +267,7 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
     Ok(try_zip(Box::pin(receiving), upload_batches(session)).await?.0)
 }
 
-/// Waits for a snapshot, and for the events and the native backup with all acknowledged writes.
+/// Waits for a snapshot, and for the events and the native keys with all acknowledged writes.
 async fn catch_up(session: &Session<'_>) {
     // The received events do not wait for a cluster that is down.
     session.awaited.update(|it| it.max(session.batch.borrow().last()));
@@ -286,8 +286,8 @@ async fn catch_up(session: &Session<'_>) {
             .await;
         session.source.completed_after.set(Some(session.removals));
         session.wait_until(|| native::has_last(session)).await;
-        // The span must reach the end of the last backup, so that a time can select it.
-        if session.archiver.counters.native_backups.get() > native_before {
+        // The span must reach the last backup or mark, so that a time can select it.
+        if session.archiver.counters.native_backups.get() > native_before || session.log.has_base() {
             let _ = session.mark().await;
         }
     }

@@ -12,9 +12,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use distribkv_base::ids::{Revision, ShardId};
+use distribkv_base::planted::Planted;
 use distribkv_shard::members::Keyspaces;
 use distribkv_state::auth::{Mode, Policy, ROOT};
 use distribkv_state::etcd_snapshot::Contents;
@@ -24,9 +26,12 @@ use super::backup::Backup;
 use super::error::SourceError;
 use super::filter::PartFilter;
 use super::keys::{Packed, Snapshot};
-use super::{NewShards, spool};
+use super::replayed::LogReplay;
+use super::{JoinedFile, NewShards, spool};
 use crate::cluster::{ClusterPoint, NativeBackup, Record};
 use crate::error::{ArchiveError, Damage};
+use crate::log::objects::StoredLog;
+use crate::log::point::LogPoint;
 use crate::point::Point;
 use crate::replay::fetch;
 use crate::store::{OnProgress, Store};
@@ -62,9 +67,12 @@ pub struct ArchivedKeyspace {
 
 /// It has as many shards as the new cluster, unless it has no keys or they are redistributed.
 pub struct NativeKeys {
-    pub file: File,
+    pub file: JoinedFile,
+    /// Its parts have the replayed entries.
     pub backup: Backup,
+    /// The start of the backup.
     pub time: Time,
+    pub log: Option<LogPoint>,
 }
 
 impl ArchivedKeyspace {
@@ -102,8 +110,14 @@ impl ArchivedCluster {
         policy.tenants.retain(|id, _| keyspaces.all().iter().any(|it| it.id == *id));
         let (mut hash, mut native) = (Context::new(&SHA256), None);
         if let Some(listed) = &point.native {
-            let keys = fetch_native(store, listed, shards, spool_dir, on_progress).await?;
+            let keys = fetch_native(store, point, listed, shards, spool_dir, on_progress).await?;
             hash.update(&keys.backup.summary.hash.0.to_le_bytes());
+            for shard in keys.log.iter().flat_map(|it| &it.0) {
+                let position = shard.mark.map(|it| it.position).unwrap_or_default();
+                hash.update(
+                    &[shard.shard.0.into(), position.index.0, position.digest].map(u64::to_le_bytes).concat(),
+                );
+            }
             native = Some(keys);
         }
         let (values, mut groups) = (spool::create(spool_dir)?, BTreeMap::new());
@@ -158,6 +172,7 @@ pub(super) async fn fetch_keyspace(
 
 async fn fetch_native(
     store: &Store,
+    point: &ClusterPoint,
     listed: &NativeBackup,
     shards: &NewShards,
     spool_dir: Option<&Path>,
@@ -165,9 +180,11 @@ async fn fetch_native(
 ) -> Result<NativeKeys, SourceError> {
     let plain =
         PartFilter::new(spool_dir, shards)?.download(store, &listed.path, listed.bytes, on_progress).await?;
-    let (file, backup) =
-        plain.verified_backup(on_progress).map_err(|it| it.of(&store.url_of(&listed.path)))?;
-    let (keys, archived) = (backup.native_keys(), backup.summary.header.shards);
+    let name = &store.url_of(&listed.path);
+    let (file, mut backup) = plain.verified_backup(on_progress).map_err(|it| it.of(name))?;
+    let marks = point.log.iter().flat_map(|it| &it.0).filter_map(|it| it.mark);
+    let keys = backup.native_keys().max(marks.map(|it| it.position.keys).sum());
+    let archived = backup.summary.header.shards;
     if keys > 0 && archived != shards.count && !shards.may_differ {
         return Err(SourceError::Archive(ArchiveError::Settings(format!(
             "{} has {keys} native keys in {archived} shards, but the settings have {}: use --shards \
@@ -177,7 +194,16 @@ async fn fetch_native(
             shards.count
         ))));
     }
-    Ok(NativeKeys { file, backup, time: listed.time })
+    let (file, objects) = (Arc::new(file), &StoredLog { store, timeline: point.etcd.timeline.id });
+    let file = match &point.log {
+        Some(log) => {
+            let replay =
+                LogReplay { objects, name, file, spool_dir, limits: shards.limits, planted: Planted::NONE };
+            replay.advance(&mut backup, log, on_progress).await?
+        }
+        None => JoinedFile::new(file).map_err(ArchiveError::Spool)?,
+    };
+    Ok(NativeKeys { file, backup, time: listed.time, log: point.log.clone() })
 }
 
 fn pack(snapshot: &Snapshot, to: &File, on_progress: OnProgress<'_>) -> Result<Packed, ArchiveError> {

@@ -99,7 +99,7 @@ impl Backup {
     }
 
     /// Verifies the checksums, but decodes no table.
-    pub(super) fn read(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
+    pub fn read(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
         let (mut reader, mut offset) = (BackupReader::default(), 0);
         loop {
             on_progress(&|| format!("verified {:#}", Size(offset)));

@@ -7,6 +7,7 @@
 //! | [`backup`], [`part`] | verifies a backup, and reads its tables |
 //! | [`keys`] | the verified keys of one keyspace |
 //! | [`archived`] | all keyspaces of an archive at one point, with the catalog and the policy |
+//! | [`replayed`], `replay_files`, `joined_file` | moves the native keys of a backup to that point |
 //!
 //! Invariants:
 //! - Everything that a [`Source`] returns is verified.
@@ -18,8 +19,11 @@ mod backup_file;
 mod error;
 mod filter;
 mod input;
+mod joined_file;
 pub mod keys;
 pub mod part;
+mod replay_files;
+pub mod replayed;
 pub mod spool;
 
 use std::collections::BTreeSet;
@@ -28,6 +32,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_shard::replay::ReplayLimits;
 use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::HashCheck;
 
@@ -45,6 +50,7 @@ pub use backup_file::BackupFile;
 pub use error::{BackupFault, SourceError};
 use filter::{PartFilter, PlainFile, has_snapshot};
 use input::Input;
+pub use joined_file::JoinedFile;
 use keys::Snapshot;
 
 pub struct Options {
@@ -74,6 +80,8 @@ pub struct NewShards {
     pub may_differ: bool,
     /// Those that this node holds.
     pub held: BTreeSet<ShardId>,
+    /// For the replay of their entries.
+    pub limits: ReplayLimits,
 }
 
 pub struct Source {

@@ -105,6 +105,11 @@ impl<'a> OpenPart<'a> {
         self.state.freeze(self.files.part.term, Bytes::new())
     }
 
+    /// Its state, its value files, and the offset of each file in the backup, by salt.
+    pub(super) fn into_files(self) -> (GroupState, Vec<Rc<ValueTable>>, BTreeMap<u64, u64>) {
+        (self.state, self.values, self.files.offsets)
+    }
+
     /// Takes its runs, newest first, and drops its sessions. Afterwards it only reads blocks.
     pub fn take_runs(&mut self) -> Vec<Rc<Run>> {
         let empty = GroupState::new(Kind::Kv, kv::Config::new(self.files.part.shard, kv::Limits::DEFAULT));
