@@ -1,9 +1,11 @@
-//! An input is events, a record or a marker without its hash, the name of an object, or a time.
+//! An input is events, entries, a record or a marker without its hash, the name of an object, or a time.
 //! Each must round-trip. It is also read as a key file, as a listing of S3, and as a backup.
 
 use distribkv_archive::cluster_objects::RecordName;
 use distribkv_archive::encryption::Key;
 use distribkv_archive::events::Events;
+use distribkv_archive::log::entries::Entries;
+use distribkv_archive::log::name::LogName;
 use distribkv_archive::marker;
 use distribkv_archive::name::Name;
 use distribkv_archive::record::Record;
@@ -30,6 +32,10 @@ pub fn run(data: &[u8]) {
     if let Ok(events) = Events::decode_content(data) {
         assert_eq!(Events::decode(&events.encode()).ok(), Some(events));
     }
+    if let Ok(entries) = Entries::decode_content(data) {
+        assert_eq!(entries.iter().count() as u64, entries.name.last - entries.name.first + 1);
+        assert_eq!(Entries::decode(&entries.encode()).ok(), Some(entries));
+    }
     if let Ok(record) = Record::decode_content(data) {
         assert_eq!(Record::decode(&record.encode()).ok(), Some(record));
     }
@@ -44,6 +50,9 @@ pub fn run(data: &[u8]) {
         assert!(page.len() <= text.len());
     }
     if let Some(name) = Name::parse(text) {
+        assert_eq!(name.to_string(), text);
+    }
+    if let Some(name) = LogName::parse(text) {
         assert_eq!(name.to_string(), text);
     }
     if let Some(name) = RecordName::parse(text) {
