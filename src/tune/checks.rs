@@ -343,7 +343,10 @@ fn free_space(host: &Host, settings: &Settings) -> Finding {
         free if free < wanted => Assessment::Better,
         _ => Assessment::Ok,
     };
-    let wanted = format!("{}, and twice the data", Size(wanted));
+    // An archiver holds up to four times the segments, and only while four further ones fit.
+    let held = node.log_segments_max.saturating_mul(3).saturating_add(4).saturating_mul(lanes);
+    let held = Size(node.segment_bytes.saturating_mul(held));
+    let wanted = format!("{}, and twice the data; {held} more with an archiver", Size(wanted));
     Finding::of("free space", state, Size(host.dir.free_bytes).to_string(), &wanted)
         .or_change("use a larger disk, or lower segment_bytes and log_segments_max")
 }
