@@ -55,6 +55,7 @@ use crate::executor::{World, WorldHandle};
 use crate::marks::{Mark, Marks};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
+pub(crate) use backups::InMemory;
 pub use backups::RunningBackup;
 pub use keyspaces::AdminStep;
 use links::{CoreLinks, OpenLinks};
@@ -177,6 +178,7 @@ struct Inner {
     config: ClusterConfig,
     site: Site,
     expects_mistakes: Cell<bool>,
+    expects_archivers: Cell<bool>,
     /// The bits of the disks whose new directories get the layout of earlier versions.
     earlier_layouts: Cell<u64>,
     finalizing: Cell<Finalizing>,
@@ -242,6 +244,7 @@ impl Cluster {
                 config,
                 site,
                 expects_mistakes: Cell::new(false),
+                expects_archivers: Cell::new(false),
                 earlier_layouts: Cell::new(0),
                 finalizing: Cell::default(),
                 head_room: Cell::default(),

@@ -20,6 +20,7 @@
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
 //! | [`expiry`] | clients with keys that expire and with a counter, checked against models |
 //! | [`waits`] | clients that wait for changes of keys |
+//! | [`archive`] | archivers of the shards' logs, and restores of their claims |
 //! | [`keyspace`] | clients, watchers and checks of the etcd keyspace; its mirror, and switches to it |
 //! | [`tenants`] | creation, restore and deletion of further keyspaces, each with those clients |
 //! | [`edges`] | the product's edge on every core, and gRPC calls to it |
@@ -43,6 +44,7 @@
 //! - After a crash, no task, timer or disk operation of the process runs, and it sends no packets.
 
 pub mod access;
+pub mod archive;
 mod batches;
 pub mod clerk;
 pub mod cluster;

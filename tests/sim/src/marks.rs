@@ -83,6 +83,12 @@ pub enum Mark {
     /// A follower is the witness of its read of the system group.
     ReadWitnessed,
 
+    // --archive
+    /// The nodes have released entries that an archiver lacks.
+    ArchiveGap,
+    /// A restore replays entries on a base.
+    ArchiveReplayed,
+
     // --expiry
     /// A write is the first call to find its key expired, and creates it again.
     ExpiredKeyCreated,

@@ -32,6 +32,9 @@ pub struct Mode {
     /// Also run clients that wait for changes of keys.
     #[arg(long, conflicts_with_all = ["storage", "lasting", "mistakes"])]
     waits: bool,
+    /// Also archive the logs of the shards, and restore from that archive.
+    #[arg(long, conflicts_with_all = ["storage", "lasting", "mistakes"])]
+    archive: bool,
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]
     many_shards: bool,
@@ -88,6 +91,7 @@ impl Mode {
             has_streams: self.streams,
             has_expiry: self.expiry,
             has_waits: self.waits,
+            has_archive: self.archive,
             has_many_shards: self.many_shards,
             has_heads: self.heads,
             uses_keyspace: self.keyspace,
@@ -96,7 +100,7 @@ impl Mode {
             changes_policy: self.access,
             changes_members: self.members,
             has_placement: self.placement,
-            has_mistakes: self.mistakes.unwrap_or(self.members && !self.waits),
+            has_mistakes: self.mistakes.unwrap_or(self.members && !self.waits && !self.archive),
             ..Options::default()
         };
         if let Some(name) = &self.planted_bug {
@@ -147,6 +151,7 @@ impl fmt::Display for Mode {
             (self.streams, "streams"),
             (self.expiry, "expiry"),
             (self.waits, "waits"),
+            (self.archive, "archive"),
             (self.keyspace, "keyspace"),
             (self.tenants, "tenants"),
             (self.mirrors, "mirrors"),

@@ -300,6 +300,10 @@ impl Observer {
         self.states.get(&shard)?.get(&index).copied()
     }
 
+    pub(crate) fn highest_applied(&self, shard: ShardId) -> Option<Index> {
+        self.states.get(&shard)?.keys().next_back().copied()
+    }
+
     fn check_state(&mut self, node: NodeId, replica: &ReplicaStatus) -> Result<(), InvariantViolation> {
         let (shard, index) = (replica.shard, replica.applied_index);
         if replica.is_state_damaged {

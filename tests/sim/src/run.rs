@@ -13,6 +13,7 @@ use distribkv_base::planted::Planted;
 use distribkv_shard::CoreStatus;
 
 use crate::access::AccessWorkload;
+use crate::archive::ArchiveWorkload;
 use crate::cluster::heads::HeadRoom;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::{Crash, DiskConfig};
@@ -55,6 +56,8 @@ pub struct Options {
     pub has_expiry: bool,
     /// Whether some clients wait for changes of keys.
     pub has_waits: bool,
+    /// Whether archivers follow the logs of the shards.
+    pub has_archive: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
     pub has_many_shards: bool,
     /// Whether each node has another room for heads. Otherwise none has any.
@@ -112,6 +115,8 @@ pub enum Failure {
     Expiry(String),
     /// A wait for a key had a wrong answer, or none.
     Wait(String),
+    /// The archive lacks entries, or gives a wrong state.
+    Archive(String),
     /// A node did not obey the access policy.
     Access(String),
     /// A change of members had a wrong answer.
@@ -137,6 +142,7 @@ impl fmt::Display for Failure {
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
             Self::Expiry(what) => write!(f, "an expiring key or a counter is wrong: {what}"),
             Self::Wait(what) => write!(f, "a wait for a key is wrong: {what}"),
+            Self::Archive(what) => write!(f, "the archive is wrong: {what}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
             Self::Placement(what) => write!(f, "the placement is wrong: {what}"),
@@ -193,6 +199,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let start_waits =
         || WaitWorkload::start(&run.world, &run.cluster, &edges, run.access.clone(), &workload_config);
     run.waits = options.has_waits.then(start_waits);
+    run.archive = options.has_archive.then(|| ArchiveWorkload::start(&run.world, &run.cluster));
     run.inject_faults(&workload, options)?;
     run.nemesis.heal();
     if options.is_crowded {
@@ -203,6 +210,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.stop_workloads();
     run.converge(&workload)?;
     check_history(&workload, run.cluster.marks())?;
+    run.archive.iter().try_for_each(ArchiveWorkload::check_restores).map_err(Failure::Archive)?;
     if let Some(keyspace) = &run.keyspace {
         keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
     }
@@ -226,7 +234,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
 
 fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster {
     // Only a cluster with a spare has a controller.
-    let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
+    let needs_controller = options.creates_keyspaces() || options.has_archive;
+    let spares = if options.changes_members { SPARES } else { needs_controller.into() };
     let mut config = draw_cluster(random, options);
     if options.has_placement {
         placement::enlarge(&mut config, random);
@@ -234,7 +243,10 @@ fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster
     let cluster = Cluster::with_spares(world, config, spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
     cluster.set_head_room(if options.has_heads { HeadRoom::Varying } else { HeadRoom::Nothing });
-    if options.has_expiry || options.has_waits || options.has_placement {
+    if options.has_archive {
+        cluster.expect_archivers();
+    }
+    if options.has_expiry || options.has_waits || options.has_placement || options.has_archive {
         cluster.finalize_at_founding();
     } else if options.has_batches || options.changes_policy {
         cluster.draw_finalization(world.random(0x6669_6e61_6c00));
@@ -362,6 +374,7 @@ struct Run {
     access: Option<AccessWorkload>,
     expiry: Option<ExpiryWorkload>,
     waits: Option<WaitWorkload>,
+    archive: Option<ArchiveWorkload>,
     operator: Option<Operator>,
     placing: Option<Placing>,
     strays: Option<Strays>,
@@ -381,6 +394,7 @@ impl Run {
             access: None,
             expiry: None,
             waits: None,
+            archive: None,
             strays: None,
             is_healed: false,
         };
@@ -455,6 +469,7 @@ impl Run {
         self.access.iter().for_each(AccessWorkload::stop);
         self.expiry.iter().for_each(ExpiryWorkload::stop);
         self.waits.iter().for_each(WaitWorkload::stop);
+        self.archive.iter().for_each(ArchiveWorkload::stop);
         self.operator.iter_mut().for_each(Operator::finish);
         self.placing.iter_mut().for_each(Placing::finish);
     }
@@ -467,6 +482,7 @@ impl Run {
             && self.access.iter().all(AccessWorkload::is_done)
             && self.expiry.iter().all(|expiry| expiry.unfinished().is_none())
             && self.waits.iter().all(WaitWorkload::is_done)
+            && self.archive.iter().all(ArchiveWorkload::is_done)
             && self.replicas_agree()
             && self.operator.iter().all(|operator| operator.unfinished().is_none())
             && self.placing.iter().all(|placing| placing.unfinished().is_none())
@@ -522,6 +538,7 @@ impl Run {
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
             self.expiry.iter().try_for_each(ExpiryWorkload::check).map_err(Failure::Expiry)?;
             self.waits.iter().try_for_each(WaitWorkload::check).map_err(Failure::Wait)?;
+            self.archive.iter().try_for_each(ArchiveWorkload::check).map_err(Failure::Archive)?;
             self.tenants.iter().try_for_each(TenantWorkload::step).map_err(Failure::Tenants)?;
             if let Some(strays) = &mut self.strays {
                 strays.check().map_err(Failure::Strays)?;
@@ -588,6 +605,7 @@ impl Run {
         text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
         text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
         text.extend(self.waits.iter().map(|waits| format!("waiters done: {}\n", waits.is_done())));
+        text.extend(self.archive.iter().map(|it| format!("archivers done: {}\n", it.is_done())));
         text.extend(self.expiry.iter().filter_map(|it| Some(format!("expiry: {}\n", it.unfinished()?))));
         text.extend(self.operator.iter().filter_map(|it| Some(format!("members: {}\n", it.unfinished()?))));
         text.extend(self.placing.iter().filter_map(|it| Some(format!("placement: {}\n", it.unfinished()?))));

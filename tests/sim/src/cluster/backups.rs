@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use distribkv_archive::source::BackupFile;
 use distribkv_archive::source::backup::Backup;
-use distribkv_base::ids::{ClusterId, Revision, ShardId};
+use distribkv_base::ids::{ClusterId, Index, Revision, ShardId};
 use distribkv_env::Env;
 use distribkv_shard::BackupFacts;
 
@@ -17,7 +17,7 @@ use crate::executor::Process;
 
 const PAUSE_POLL: Duration = Duration::from_millis(20);
 
-pub(super) struct InMemory(pub(super) Vec<u8>);
+pub(crate) struct InMemory(pub(crate) Vec<u8>);
 
 impl BackupFile for InMemory {
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
@@ -69,6 +69,34 @@ impl Cluster {
         });
         Some(RunningBackup { cluster: self.clone(), process, revisions, reader })
     }
+
+    /// Checks that each part has the state that the replicas had at its index.
+    pub(crate) fn check_parts(&self, backup: &Backup, file: &dyn BackupFile) -> Result<(), String> {
+        let refused = |fault| format!("a restore refuses a backup: {fault}");
+        for (part, _) in backup.summary.parts.iter().filter(|(part, _)| !backup.omits(part.shard)) {
+            let mut open = backup.open(file, part.shard).map_err(refused)?;
+            let digest = open.take_runs()[0].index().meta().digest;
+            let observed = self.observer().state_at(part.shard, part.index);
+            if observed.is_some_and(|state| state != (digest, part.revision)) {
+                return Err(format!(
+                    "a backup has {part:?} with digest {digest}, a replica had {observed:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The highest index of a shard that a replica has applied, also one that has stopped since.
+    pub(crate) fn highest_applied(&self, shard: ShardId) -> Index {
+        let replicas = self.machines().into_iter().flat_map(|node| self.replicas(node));
+        let running = replicas.filter(|it| it.shard == shard).map(|it| it.applied_index).max();
+        running.max(self.observer().highest_applied(shard)).unwrap_or_default()
+    }
+
+    /// Lets the nodes keep entries for archivers. It needs a spare. Call it before the first node starts.
+    pub fn expect_archivers(&self) {
+        self.inner.expects_archivers.set(true);
+    }
 }
 
 impl RunningBackup {
@@ -100,15 +128,7 @@ impl RunningBackup {
             if let Some(applied) = self.revisions.get(&part.shard).filter(|it| **it > part.revision) {
                 return Err(format!("a backup has {part:?}, but revision {applied} was applied before"));
             }
-            let digest =
-                backup.open(&file, part.shard).map_err(refused)?.take_runs()[0].index().meta().digest;
-            let observed = self.cluster.observer().state_at(part.shard, part.index);
-            if observed.is_some_and(|state| state != (digest, part.revision)) {
-                return Err(format!(
-                    "a backup has {part:?} with digest {digest}, a replica had {observed:?}"
-                ));
-            }
         }
-        Ok(backup.native_keys())
+        self.cluster.check_parts(&backup, &file).map(|()| backup.native_keys())
     }
 }

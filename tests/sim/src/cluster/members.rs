@@ -111,6 +111,9 @@ impl Cluster {
 
     pub(super) fn spawn_controller(&self, core: &NodeCore<SimEnv>) {
         let node = core.identity.node;
+        if self.inner.expects_archivers.get() {
+            core.runner.expect_log_holds();
+        }
         if let Some((env, store)) =
             self.store(node.into()).filter(|_| self.has_spares() && core.core == CoreId(0))
         {

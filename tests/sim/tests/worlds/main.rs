@@ -12,6 +12,7 @@ mod instances;
 mod large_copies;
 mod leases;
 mod links;
+mod log_holds;
 mod long_reads;
 mod many_groups;
 #[cfg(debug_assertions)]

@@ -77,6 +77,19 @@ const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed",
 const OF_WAITS: [(&str, u64); PlantedBug::WAITS.len()] =
     [("ShortenedDeadlineMissed", 2), ("LostWakeUpNotRepeated", 6)];
 
+/// The faults that archivers and restores detect. `log_holds` has scenarios for the other two.
+const OF_ARCHIVE: [(&str, u64); PlantedBug::LOG_ARCHIVE.len() - 2] = [
+    ("UncommittedEntryArchived", 0),
+    ("StalePositionArchived", 0),
+    ("BaseBeforeLog", 0),
+    ("ReportedBeforeUpload", 0),
+    ("GapCrossed", 0),
+    ("OverlapAppliedTwice", 0),
+    ("SessionsDroppedBeforeReplay", 0),
+    ("ElapsedBeforeReplay", 0),
+    ("DigestNotCompared", 0),
+];
+
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
@@ -186,6 +199,11 @@ fn deliberate_faults_of_combined_calls_are_detected() {
 #[test]
 fn deliberate_faults_of_expiry_are_detected() {
     find_all(OF_EXPIRY.iter(), &Options { has_expiry: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_the_archive_are_detected() {
+    find_all(OF_ARCHIVE.iter(), &Options { has_archive: true, has_expiry: true, ..Options::default() });
 }
 
 #[test]

@@ -100,6 +100,12 @@ fn runs_with_combined_calls_are_correct() {
 }
 
 #[test]
+fn runs_with_archivers_are_correct() {
+    run_seeds("--archive --expiry", 0..12, &[ArchiveGap, ArchiveReplayed]);
+    run_seeds("--archive --placement", 0..3, &[ArchiveReplayed]);
+}
+
+#[test]
 fn runs_with_waits_are_correct() {
     run_seeds("--waits", 0..12, &[WaiterWoken, WaitTimedOut, WaitOutlastedElection, AwaitedKeyExpired]);
     run_seeds("--waits --access --placement", 0..4, &[WaiterWoken, WaitDeniedLater]);
