@@ -104,23 +104,6 @@ async fn all_keys(clerk: &Clerk) -> BTreeMap<Vec<u8>, (u128, u64, u64)> {
     keys
 }
 
-/// The archiver makes a last backup when it stops, without the lost zone. On a slow host that exceeds its
-/// time, and another archiver has to make it.
-async fn archive_last_writes(cluster: &Cluster, archiver: Process) {
-    let stop = async |mut archiver: Process| {
-        archiver.signal("TERM");
-        let exit = archiver.wait_for_exit().await;
-        assert!(matches!(exit.code, Some(0 | 3)), "{}", exit.output);
-        exit.code == Some(0) && !exit.output.contains("may lack the native writes")
-    };
-    if !stop(archiver).await {
-        println!("the last backup did not fit into the stop");
-        let archiver = cluster.start_kvctl(&format!("archive run archive --snapshot-now {KEY_FLAG}"));
-        archiver.wait_for_line("stored a backup of the native keys").await;
-        assert!(stop(archiver).await, "the keys have not changed since");
-    }
-}
-
 /// Replaces all nodes. Each restore has its temporary files on the disk of its node.
 async fn restore(cluster: &mut Cluster, disks: &[SmallDisk]) {
     cluster.found(NODES);
@@ -148,7 +131,8 @@ async fn more_data_than_one_disk_holds_outlasts_a_node_a_zone_and_all_disks() {
     let bytes = room * 6 / 5;
     let mut cluster = grow(&disks).await;
     fs::write(cluster.dir().join("archive.key"), new_key_file().0).expect("the test directory is writable");
-    let archiver = cluster.start_kvctl(&format!("archive run archive --interval 1s {KEY_FLAG}"));
+    let line = format!("archive run archive --interval 1s --require-last-backup {KEY_FLAG}");
+    let mut archiver = cluster.start_kvctl(&line);
     let clerk = root(&cluster);
     fill(&clerk, bytes).await;
     cluster.kvctl("snapshot").await.assert_prints(&[]);
@@ -161,7 +145,8 @@ async fn more_data_than_one_disk_holds_outlasts_a_node_a_zone_and_all_disks() {
     // Each shard still accepts writes.
     fill(&clerk, MIB).await;
     let keys = all_keys(&clerk).await;
-    archive_last_writes(&cluster, archiver).await;
+    archiver.signal("TERM");
+    archiver.wait_for_exit().await.assert_prints(&["stopped"]);
     cluster.assert_reserves_kept();
     for id in cluster.running() {
         cluster.wipe(id);

@@ -16,6 +16,7 @@ mod failing_disks;
 mod guarded;
 mod healing;
 mod local;
+mod log_drill;
 mod metrics;
 mod non_voters;
 mod plain_calls;

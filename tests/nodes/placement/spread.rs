@@ -56,7 +56,7 @@ async fn restore(cluster: &Cluster, id: u32, flags: &str) -> Exit {
 }
 
 /// Replaces all nodes by founders with the directories `NAME-ID`. Returns the flag with their zones.
-fn refound(cluster: &mut Cluster, nodes: u32, name: &str) -> String {
+pub(super) fn refound(cluster: &mut Cluster, nodes: u32, name: &str) -> String {
     cluster.found(nodes);
     for id in 1..=nodes {
         cluster.give_zone(id);

@@ -24,7 +24,7 @@ const EXCLUSIVE: [&str; 4] = [
      tenants::identities tenants::moves::a_moved copies:: finalization::vers clerk_calls::the_connections",
     // They format, fill or freeze file systems.
     "damaged_logs:: disk_faults:: disk_full:: expiry::space::a_full power_failure:: tune_cli:: \
-     placement::drill placement::healing placement::failing_disks",
+     placement::drill placement::healing placement::failing_disks placement::log_drill",
     // They need a stable leader, or act before a short timeout.
     "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
      failure_calls:: keyspace_clerk:: kvctl_keyspace:: mirror:: monitoring:: survivor:: suspend:: \
