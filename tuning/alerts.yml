@@ -369,14 +369,35 @@ groups:
           summary: "The newest restorable point of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
           description: The archiver's log has the keyspace and the cause.
 
-      # The interval of the native backups grows with their size. Raise the threshold above 5 GiB of native keys.
+      # A gap sets native_log_active to 0 until the next base, so a job counts for a day after its last entries.
+      # The threshold must be well above --interval.
+      - alert: DistribKVArchiveNativeEntriesBehind
+        expr: |
+          min by (job) (distribkv_archive_native_restorable_age_seconds) > 120
+          and on (job) max by (job) (max_over_time(distribkv_archive_native_log_active[1d])) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest restorable point of the native keys of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          description: The archiver's log has the shard and the cause. After a gap, restart it with --snapshot-now.
+
+      - alert: DistribKVArchiveWithoutNativeEntries
+        expr: |
+          max by (job) (distribkv_archive_native_log_active) == 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The native keys of {{ $labels.job }} get only whole backups."
+          description: Run kvctl cluster finalize. If the cluster is finalized, check the archiver's log and its proxy.
+
+      # Without entries, the interval of the backups grows with their size. Then raise the threshold above 5 GiB.
       - alert: DistribKVArchiveNativeKeysBehind
         expr: |
           min by (job) (distribkv_archive_native_restorable_age_seconds) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The newest backup of the native keys of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          summary: "The newest restorable point of the native keys of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
           description: The archiver's log has the cause.
 
       # Most gaps are found at a start, before the first scrape: then the series is new, or the others are reset.
@@ -388,7 +409,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} found a gap in its archive in the last hour."
-          description: It continues with a snapshot. kvctl archive list shows the times that cannot be restored.
+          description: It continues with a snapshot or a base. kvctl archive verify shows the times that cannot be restored.
 
       - alert: DistribKVArchiveWithoutRetention
         expr: |

@@ -238,6 +238,33 @@ tests:
           - {labels: '{alertname="DistribKVArchiverDown",job="distribkv-archive/gone"}', value: 1}
           - {labels: '{alertname="DistribKVArchiveBehind",job="stuck"}', value: 1}
 
+  - name: native keys may be minutes old only in a job that has no entries, and that gets a warning
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_archive_native_log_active{job="pair",instance="a"}', values: 1+0x70}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="pair",instance="a"}', values: 11+0x70}
+      - {series: 'distribkv_archive_native_log_active{job="pair",instance="b"}', values: 0+0x70}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="pair",instance="b"}', values: 0+60x70}
+      - {series: 'distribkv_archive_native_log_active{job="stuck",instance="c"}', values: 1+0x70}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="stuck",instance="c"}', values: 0+60x5 300+0x64}
+      - {series: 'distribkv_archive_native_log_active{job="gap",instance="d"}', values: 1 1 0+0x68}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="gap",instance="d"}', values: 0+60x5 300+0x64}
+      - {series: 'distribkv_archive_native_log_active{job="unfinalized",instance="e"}', values: 0+0x70}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="unfinalized",instance="e"}', values: 600+0x70}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="DistribKVArchiveNativeEntriesBehind",job="stuck"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiveNativeEntriesBehind",job="gap"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 69m
+        exp_samples:
+          - {labels: '{alertname="DistribKVArchiveNativeEntriesBehind",job="stuck"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiveNativeEntriesBehind",job="gap"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiveWithoutNativeEntries",job="gap"}', value: 1}
+          - {labels: '{alertname="DistribKVArchiveWithoutNativeEntries",job="unfinalized"}', value: 1}
+
   - name: a gap counts for an hour, also if it was found before the first scrape of a process
     interval: 5m
     input_series:
