@@ -16,7 +16,7 @@
 # lines of progress depend on the speed of the host.
 set -euo pipefail
 
-readonly TOOLS=(cut find mkdir rm)
+readonly TOOLS=(cut date find mkdir rm)
 readonly WAIT_SECONDS_MAX=120
 
 if (($# != 2)); then
