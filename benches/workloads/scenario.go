@@ -127,7 +127,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
 	add("beyond", beyondScenarios())
-	add("archive", archiveScenarios)
+	add("archive", archiveScenarios, nativeArchiveScenarios)
 	add("mirror", mirrorScenarios)
 	add("placement", placementScenarios)
 	return all
