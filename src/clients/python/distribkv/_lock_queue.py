@@ -56,10 +56,9 @@ class Queue:
             return
         try:
             await self._wait_for_turn(busy)
-        except TRANSIENT:
+        except (*TRANSIENT, UnauthenticatedError):
+            # The attempt reports a refused login, if that lasts.
             await self._driver.sleep(max(min(PAUSE_MAX, self._deadline - monotonic()), 0))
-        except UnauthenticatedError:
-            pass  # The attempt reports it, if it lasts.
         except Error:
             await self.leave()
 

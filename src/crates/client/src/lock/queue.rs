@@ -95,7 +95,10 @@ impl Queue {
                 Ok(Step::Pause) => pauses.next().await,
                 Err(error) if error.is_transient() => pauses.next().await,
                 // The attempt reports it, if it lasts.
-                Err(error) if error.kind() == ErrorKind::Unauthenticated => break,
+                Err(error) if error.kind() == ErrorKind::Unauthenticated => {
+                    pauses.next().await;
+                    break;
+                }
                 Ok(Step::Leave) | Err(_) => self.leave(),
             }
         }
