@@ -42,7 +42,7 @@ const QUICK_MAX: Duration = Duration::from_secs(6);
 const ENTRY_BYTES_MIN: u64 = 256 << 20;
 /// If the logs are this much older than their interval, changed keys get additional backups again.
 const LOG_DELAY_MAX: Duration = Duration::from_secs(60);
-/// A gap waits for its base while this period has this many.
+/// A gap waits for its base while this period has this many that closed one.
 const GAP_BASES_PERIOD: Duration = Duration::from_secs(4 * 3600);
 const GAP_BASES_MAX: usize = 4;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,8 +59,9 @@ struct Task<'a> {
     is_requested: bool,
     began: Instant,
     listed_at: Option<Instant>,
-    /// The starts of the daily backups and further bases.
-    dailies: Vec<Time>,
+    daily: Option<Time>,
+    /// The starts of this task's last bases that closed a gap.
+    gap_bases: [Time; GAP_BASES_MAX],
     /// The end of the pause after this task's last attempt.
     rested_at: Instant,
     /// The last attempt, unless it has succeeded or another writer has stored a backup since.
@@ -73,7 +74,8 @@ pub async fn keep_backing_up(session: &Session<'_>) -> Result<Infallible, End> {
         is_requested: session.archiver.config.snapshot_now,
         began: Instant::now(),
         listed_at: None,
-        dailies: Vec::new(),
+        daily: None,
+        gap_bases: Default::default(),
         rested_at: Instant::now(),
         unfinished: None,
     };
@@ -208,7 +210,7 @@ impl Task<'_> {
         let backups = NativeBackups::list(&archiver.store, DEFAULT_NAME, self.session.timeline).await?;
         let now = archiver.now();
         self.listed_at = Some(Instant::now());
-        self.dailies = backups.plausible(now).filter(|it| !it.is_additional()).map(|it| it.time).collect();
+        self.daily = backups.plausible(now).rfind(|it| !it.is_additional()).map(|it| it.time);
         let newest = backups.plausible(now).next_back();
         let known = progress.newest.replace(newest.cloned());
         if known.is_none_or(|known| newest.is_none_or(|it| it.path != known.path)) {
@@ -218,7 +220,7 @@ impl Task<'_> {
         self.publish_schedule();
         let bases = StoredLog { store: &archiver.store, timeline: self.session.timeline }.bases().await?;
         self.note_base(backups.newest_base(&bases, None, now).map(|(_, indexes)| indexes));
-        progress.is_stored.set(!self.dailies.is_empty() && !self.is_requested);
+        progress.is_stored.set(self.daily.is_some() && !self.is_requested);
         self.session.notify();
         Ok(())
     }
@@ -266,15 +268,14 @@ impl Task<'_> {
 
     /// Bases are not thinned, so gaps that recur get additional backups in between.
     fn may_close_gap(&self, now: Time) -> bool {
-        let recent = self.dailies.iter().filter(|it| now.since(**it) < GAP_BASES_PERIOD);
-        recent.count() < GAP_BASES_MAX
+        self.gap_bases.iter().any(|it| now.since(*it) >= GAP_BASES_PERIOD)
     }
 
     fn due_in(&self, kind: Kind) -> Duration {
         let archiver = self.session.archiver;
         let (config, now) = (&archiver.config, archiver.now());
         if kind == Kind::Daily {
-            let last = if self.is_requested { None } else { self.dailies.last().copied() };
+            let last = if self.is_requested { None } else { self.daily };
             return last.map_or(Duration::ZERO, |it| config.snapshot_interval.saturating_sub(now.since(it)));
         }
         let by_listing = self.session.native.newest.borrow().as_ref().map(|it| {
@@ -347,6 +348,10 @@ impl Task<'_> {
                 .await?;
         }
         upload.finish().await?;
+        if is_base && !session.log.has_base() {
+            self.gap_bases.rotate_left(1);
+            self.gap_bases[GAP_BASES_MAX - 1] = time;
+        }
         if is_base {
             session.log.entry_bytes.set(0);
             self.note_base(Some(indexes));
@@ -354,7 +359,7 @@ impl Task<'_> {
         self.unfinished = None;
         self.rested_at = started + archiver.config.native_pace.period_for(started.elapsed(), backup.bytes);
         if kind == Kind::Daily {
-            self.dailies.push(time);
+            self.daily = Some(time);
             self.is_requested = false;
         }
         archiver.native_restorable.set(Some(began));
