@@ -21,7 +21,7 @@ const (
 )
 
 var nativeArchiveScenarios = []scenario{
-	{size: 20_000_000, followers: 2, control: noArchiver, load: loadNativeBase, pause: 1, rows: []row{
+	{size: 20_000_000, followers: 2, memoryMiB: 4096, control: noArchiver, load: loadNativeBase, rows: []row{
 		{name: "native-archive-steady", title: "2,000 puts a second to # archived keys", cost: costP99,
 			moreCosts: []cost{costCPU}, run: steadyArchivedPuts},
 		{name: "native-archive-saturated", title: "saturating puts to # archived keys", cost: costCPU,
