@@ -86,13 +86,13 @@ fn the_native_keys_have_an_age_that_a_restored_cluster_does_not_inherit() {
     site.run("backup all");
     site.restore("--from all");
     assert!(archivers(&site).is_null());
-    // The first report deletes those of the old cluster.
+    // The first report deletes the report and the hold of the old cluster.
     let keys = |site: &Site| site.json("status")[0]["groups"]["system"]["keys"].as_u64();
     let before = WAIT.block_until("the instance", || {
         observe(site.json("status").remove(0), |it| it["instance"].is_string())
     });
     site.runtime.block_on(report(&connect(&site, "etcd", None), "/a", &["etcd"])).expect("a report");
-    assert_eq!(keys(&site), before["groups"]["system"]["keys"].as_u64());
+    assert_eq!(keys(&site).map(|now| now + 1), before["groups"]["system"]["keys"].as_u64());
 }
 
 #[test]

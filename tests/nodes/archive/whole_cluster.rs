@@ -55,7 +55,7 @@ fn three_nodes_return_with_the_changes_after_their_snapshots() {
 
     let dry = site.assert_creates_nothing("--from archive --dry-run", 0, "Nothing was changed");
     let output = site.restore("--from archive");
-    assert_has(&output, &[cluster_id(&dry), "2 further keyspaces: 1 keys", "s before the restored point"]);
+    assert_has(&output, &[cluster_id(&dry), "2 further keyspaces: 1 keys", "1 with all writes up to"]);
     site.kvctl("get n", 0, "native");
     site.kvctl("--keyspace etcd get k", 0, "etcd");
     site.run("--keyspace green put k green");

@@ -116,13 +116,14 @@ async fn disturb(cluster: &mut Cluster) -> [Time; 3] {
     cluster.kill(3);
     let after_kill = pause().await;
     cluster.start_ready(&[3]).await;
-    cluster.place("5").await;
+    cluster.set_replicas("5").await;
+    cluster.wait_for_moves().await;
     cluster.kill(4);
     pause().await;
     cluster.start_ready(&[4]).await;
     cluster.set_replicas("3").await;
     let in_move = Time::now();
-    cluster.settle().await;
+    cluster.wait_for_moves().await;
     [calm, after_kill, in_move]
 }
 
@@ -136,7 +137,8 @@ async fn six_nodes_return_to_three_times() {
     cluster.start_all().await;
     cluster.kvctl("user add root:secret").await.assert_prints(&[]);
     cluster.kvctl("auth enable").await.assert_prints(&[]);
-    cluster.place("3").await;
+    cluster.set_replicas("3").await;
+    cluster.wait_for_moves().await;
     fs::write(cluster.dir().join("archive.key"), new_key_file().0).expect("the test directory is writable");
 
     let (clerk, ca) = (root(&cluster), cluster.dir().join("ca.crt").display().to_string());
