@@ -67,7 +67,8 @@
 //! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
 //! archive    snapshots and events in S3 or a directory: formats, store, archiver, sources of restores
 //! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
-//! shard      runner · replica · service · storage · calls · route · members · admission · config
+//! shard      runner · replica · service · storage · calls · route
+//! cluster    members and placement · admission · config · the lanes and cores of groups
 //! log        lanes: group commit, recovery, manifest; the identity of a data directory
 //! env        clock, random numbers, tasks, files, sockets · metrics
 //! state      pure: engine (memtables, runs, value files) · kv · mvcc · auth · machine

@@ -23,16 +23,16 @@ pub mod tls {
 
 #[doc(hidden)]
 pub mod admission {
-    pub use distribkv_shard::admission::{
+    pub use distribkv_cluster::admission::{
         Admission, AdmissionConfig, AdmissionEnd, Decision, HELLO_BYTES, Hello, LINK_FORMAT, LINK_MINOR,
         LinkPlace, PeerSettings, Refusal, Refused, Rejection, Standing, VERDICT_BYTES, Verdict,
         others_needed,
     };
     pub mod descent {
-        pub use distribkv_shard::admission::descent::second_hello;
+        pub use distribkv_cluster::admission::descent::second_hello;
     }
     pub mod refusals {
-        pub use distribkv_shard::admission::refusals::Refused;
+        pub use distribkv_cluster::admission::refusals::Refused;
     }
 }
 
@@ -47,7 +47,7 @@ pub mod auth {
 
 #[doc(hidden)]
 pub mod config {
-    pub use distribkv_shard::config::{
+    pub use distribkv_cluster::config::{
         Cluster, CompactionMode, Cores, FLAGS, Invalid, LogFormat, Node, PROFILE_BALANCED, PROFILE_DEV,
         PROFILE_LOW_LATENCY, PROFILE_NAMES, PROFILE_THROUGHPUT, Retention, Settings, built_in_profile,
     };
@@ -388,7 +388,7 @@ pub mod route {
         };
     }
     pub mod place {
-        pub use distribkv_shard::route::place::{
+        pub use distribkv_cluster::place::{
             GROUP_NAMES, Layout, Place, additional_groups, etcd_group as ordered_group, system_group,
         };
     }

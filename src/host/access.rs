@@ -24,12 +24,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::Revision;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::system_group;
 use distribkv_edge::Store as _;
 use distribkv_edge::access::{AccessError, NodeAccess, NodePolicy, PolicyStore, Stored, share_renewals};
 use distribkv_env::Env;
-use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Consistency::{Linearizable, Stale};
-use distribkv_shard::route::place::system_group;
 use distribkv_shard::{ReplicaStatus, Runner};
 use distribkv_state::auth::Mode;
 

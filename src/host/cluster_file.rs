@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::Catalog;
 use distribkv_log::OpenError;
 use distribkv_log::metadata::etcd_guard;
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::Catalog;
 
 use crate::host::exit::Exit;
 use crate::host::start::founding;

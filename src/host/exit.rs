@@ -10,11 +10,11 @@ use std::fmt;
 use std::path::PathBuf;
 
 use distribkv_base::ids::{ClusterId, NodeId};
+use distribkv_cluster::admission::{AdmissionEnd, PeerSettings, Refused, Rejection};
+use distribkv_cluster::config::Cluster;
 use distribkv_env::executor::ExecutorError;
 use distribkv_log::{LogFailure, OpenError, ReadError};
 use distribkv_shard::RunEnd;
-use distribkv_shard::admission::{AdmissionEnd, PeerSettings, Refused, Rejection};
-use distribkv_shard::config::Cluster;
 use distribkv_shard::tables::TableReadError;
 
 use crate::host::restore::error::RestoreError;

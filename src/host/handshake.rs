@@ -21,11 +21,11 @@ use std::sync::Arc;
 
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
-use distribkv_edge::connection::transport::TcpIo;
-use distribkv_shard::admission::{
+use distribkv_cluster::admission::{
     Greeting, HELLO_BYTES, Hello, Introduction, Invitation, Refusal, Rejection, VERDICT_BYTES, Verdict,
 };
-use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog, address_of};
+use distribkv_cluster::members::{CATALOG_BYTES_MAX, Catalog, address_of};
+use distribkv_edge::connection::transport::TcpIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::host::frame::MAGIC;

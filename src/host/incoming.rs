@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::CoreId;
+use distribkv_cluster::admission::{Hello, Verdict};
 use distribkv_edge::connection::moves::Passage;
 use distribkv_edge::connection::transport::TcpIo;
 use distribkv_edge::{Edge, Store};
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
-use distribkv_shard::admission::{Hello, Verdict};
 use futures_lite::future::or;
 
 use crate::host::handshake::peek_core;

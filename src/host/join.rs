@@ -5,11 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use distribkv_client::tls::NodeTls;
+use distribkv_cluster::admission::Invitation;
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_shard::Runner;
-use distribkv_shard::admission::Invitation;
-use distribkv_shard::members::Catalog;
 use futures_lite::future::or;
 
 use crate::host::connector::Connector;

@@ -28,17 +28,17 @@ use bytes::BytesMut;
 use distribkv_base::ids::NodeId;
 use distribkv_base::level::Level;
 use distribkv_client::tls::TlsError;
+use distribkv_cluster::admission::PeerLink;
+use distribkv_cluster::admission::descent::second_hello;
+use distribkv_cluster::admission::{
+    Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
+};
+use distribkv_cluster::hint::{Hint, HintKind};
 use distribkv_env::Env;
 use distribkv_env::Instant;
 use distribkv_env::signal::Signal;
 use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
-use distribkv_shard::admission::PeerLink;
-use distribkv_shard::admission::descent::second_hello;
-use distribkv_shard::admission::{
-    Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
-};
-use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::{or, yield_now};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};

@@ -14,10 +14,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_cluster::admission::{Admission, Hello, LinkPlace, Verdict};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, Signal, answer};
-use distribkv_shard::admission::{Admission, Hello, LinkPlace, Verdict};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::{MeshItem, Runner};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
 use distribkv_client::tls::NodeTls;
+use distribkv_cluster::admission::{Hello, Invitation};
+use distribkv_cluster::members::{Member, is_unspecified};
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
-use distribkv_shard::admission::{Hello, Invitation};
-use distribkv_shard::members::{Member, is_unspecified};
 use futures_lite::future::or;
 
 use crate::host::connector::Connector;

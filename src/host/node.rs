@@ -6,7 +6,7 @@
 //!                                  core 0: NodeCore::stop ─┘
 //! ```
 //!
-//! Core 0 also runs the admission of the node: see [`distribkv_shard::admission`]. A node votes only after
+//! Core 0 also runs the admission of the node: see [`distribkv_cluster::admission`]. A node votes only after
 //! core 0 has told every core that it may.
 //!
 //! `kvserver` runs each core on an executor of its own, with links over TCP and an edge:
@@ -19,11 +19,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distribkv_base::ids::CoreId;
+use distribkv_cluster::admission::{Admission, AdmissionConfig, Hello, Standing};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::system_group;
 use distribkv_env::Env;
 use distribkv_log::{Identity, IdentityStore};
-use distribkv_shard::admission::{Admission, AdmissionConfig, Hello, Standing};
-use distribkv_shard::members::Catalog;
-use distribkv_shard::route::place::system_group;
 use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 

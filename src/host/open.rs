@@ -18,6 +18,10 @@ use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::admission::{Invitation, RecordedStarts};
+use distribkv_cluster::config::{self, Settings};
+use distribkv_cluster::members::{Catalog, Roster};
+use distribkv_cluster::place::{Layout, Place, additional_groups};
 use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
@@ -29,11 +33,7 @@ use distribkv_log::{
     LostDirectory, OnDamage, OpenError, OpenOptions,
 };
 use distribkv_raft as raft;
-use distribkv_shard::admission::{Invitation, RecordedStarts};
-use distribkv_shard::config::{self, Settings};
-use distribkv_shard::members::{Catalog, Roster};
 use distribkv_shard::route::groups::{Group, Groups, holdings};
-use distribkv_shard::route::place::{Layout, Place, additional_groups};
 use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
     AutoCompaction, Config, Limits, NextTurns, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times,

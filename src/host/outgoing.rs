@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::NodeTls;
+use distribkv_cluster::members::{Member, address_of};
+use distribkv_cluster::place::system_group;
 use distribkv_edge::members::Members;
 use distribkv_env::Env;
 use distribkv_env::ring::RingEnv;
 use distribkv_env::signal::Signal;
-use distribkv_shard::members::{Member, address_of};
-use distribkv_shard::route::place::system_group;
 use futures_lite::future::or;
 
 use crate::host::connector::Connector;

@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::NodeId;
-use distribkv_shard::admission::{Hello, Refusal, Rejection, Verdict};
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::Catalog;
+use distribkv_cluster::admission::{Hello, Refusal, Rejection, Verdict};
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::Catalog;
 
 use crate::host::exit::{refusal_text, refused_text};
 use crate::host::link::LinkStatus;
@@ -161,8 +161,8 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use distribkv_base::ids::{ClusterId, CoreId, DirectoryId};
+    use distribkv_cluster::admission::{Refusal, Standing};
     use distribkv_log::RecoveredAt;
-    use distribkv_shard::admission::{Refusal, Standing};
 
     use super::*;
 

@@ -17,10 +17,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::{GroupKind, system_group};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::route::place::{GroupKind, system_group};
 use futures_lite::future::or;
 
 use crate::host::mesh::AdmissionService;

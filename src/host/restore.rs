@@ -33,7 +33,7 @@
 //! inputs. So a node with the same name and addresses but other data, or none, belongs to another cluster and
 //! is refused.
 //!
-//! With [placement](distribkv_shard::members::placement::FirstRows), a node writes only the shards of its
+//! With [placement](distribkv_cluster::members::placement::FirstRows), a node writes only the shards of its
 //! rows. The rows enter the id too, so nodes that were given other zones refuse each other.
 //!
 //! # Why a crash is safe at any point
@@ -68,9 +68,9 @@ mod survivor_shards;
 
 use distribkv_archive::source::backup::Backup;
 use distribkv_base::ids::{ClusterId, NodeId};
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::place::GROUP_NAMES;
 use distribkv_env::Env;
-use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::GROUP_NAMES;
 use distribkv_state::engine::backup::BackupSummary;
 
 pub use distribkv_archive::source::BackupFile;

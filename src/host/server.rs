@@ -28,14 +28,14 @@ use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
 
+use distribkv_cluster::admission::PeerSettings;
+use distribkv_cluster::members::Start;
 use distribkv_env::os::cgroup;
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
-use distribkv_shard::admission::PeerSettings;
-use distribkv_shard::members::Start;
 use distribkv_state::kv;
 
 use crate::host::access::PolicyPoller;

@@ -10,6 +10,12 @@ use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, Revision, ShardId
 use distribkv_base::input::address::parse_endpoints;
 use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::admission::Finalization;
+use distribkv_cluster::hint::HintKind;
+use distribkv_cluster::members::placement::Announcements;
+use distribkv_cluster::members::placement::Duty;
+use distribkv_cluster::members::{Binding, Catalog, Member};
+use distribkv_cluster::place::etcd_group;
 use distribkv_edge::members::{Members, described};
 use distribkv_edge::store::{
     BackupSource, Identity, NodeAddress, PipelineOrder, Routing, Serving, ShardRoute, Status, Store,
@@ -18,14 +24,8 @@ use distribkv_edge::{SERVICES, is_etcd_service};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::admission::Finalization;
 use distribkv_shard::fair_queue::Account;
-use distribkv_shard::members::placement::Announcements;
-use distribkv_shard::members::placement::Duty;
-use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
-use distribkv_shard::route::hint::HintKind;
-use distribkv_shard::route::place::etcd_group;
 use distribkv_shard::route::wait::Wake;
 use distribkv_shard::{
     self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,

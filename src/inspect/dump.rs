@@ -24,6 +24,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use distribkv_base::ids::{Index, LaneId, ShardId, Term};
 use distribkv_base::level::Level;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::BLOCK_BYTES;
 use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
@@ -35,7 +36,6 @@ use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_n
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
-use distribkv_shard::route::place::GroupKind;
 use distribkv_state::engine::NEVER;
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;

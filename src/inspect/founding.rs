@@ -1,8 +1,8 @@
 //! Reads and verifies the settings that founded the cluster of a node: see `host::start::founding`.
 
+use distribkv_cluster::config::{Cluster, Settings};
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{CLUSTER_FILE, Identity};
-use distribkv_shard::config::{Cluster, Settings};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::Files;

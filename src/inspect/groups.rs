@@ -3,12 +3,12 @@
 use std::io;
 
 use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::{GroupKind, Layout, legend};
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{Holdings, Identity, ShardMarks};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::route::groups::{Groups, holdings};
-use distribkv_shard::route::place::{GroupKind, Layout, legend};
 
 use super::files::Files;
 use super::members::{check_members, identity_of};

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use distribkv_cluster::members::Catalog;
 use distribkv_log::OpenError;
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
-use distribkv_shard::members::Catalog;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};

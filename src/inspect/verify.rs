@@ -10,6 +10,7 @@ use std::fmt;
 use std::io;
 
 use distribkv_base::ids::{Index, LaneId, ShardId};
+use distribkv_cluster::place::GroupKind;
 use distribkv_log::format::segment::{segment_name, segment_of_name};
 use distribkv_log::metadata::etcd_guard::MEMBER_DIR;
 use distribkv_log::metadata::identity::Identity;
@@ -17,7 +18,6 @@ use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::reach::REACH_NAMES;
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, ShardMarks, TableRef};
-use distribkv_shard::route::place::GroupKind;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};

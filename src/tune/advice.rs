@@ -5,7 +5,7 @@
 //! that. The cache follows the node's memory budget, or has a fixed size if the memory is small.
 
 use distribkv_base::size::Size;
-use distribkv_shard::config::{Node, PROFILE_THROUGHPUT, Settings};
+use distribkv_cluster::config::{Node, PROFILE_THROUGHPUT, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;

@@ -1,7 +1,7 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
 use distribkv_base::size::Size;
-use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Node, Settings};
+use distribkv_cluster::config::{CLUSTER_SHARDS_MAX, Cores, Io, Node, Settings};
 
 use super::advice::is_memory_minimal;
 use super::assessment::Assessment;

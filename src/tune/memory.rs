@@ -1,7 +1,7 @@
 //! The memory that a node may need with its settings.
 
-use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::FULL_SHARES;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::place::FULL_SHARES;
 
 /// The memory of an idle process.
 const PROCESS_BYTES: u64 = 32 << 20;
@@ -28,7 +28,7 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
 /// limit at which writes are refused, the frozen changes that are being written to tables, cached blocks,
 /// and data in flight. Memory that is prefaulted at the start is used for these. This does not include a
 /// follower that falls behind its leader, which may have twice the changes (see
-/// [`distribkv_shard::config::Node`]), and the allocator's overhead for separate size classes.
+/// [`distribkv_cluster::config::Node`]), and the allocator's overhead for separate size classes.
 ///
 /// A cache without a fixed size counts with 128 MiB for each core. It grows beyond that only into the free
 /// part of the node's memory budget, and shrinks if the changes need the budget. The larger memtables of busy

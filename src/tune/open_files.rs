@@ -1,8 +1,8 @@
 //! How a node divides its limit on open files between its clients and itself. The server derives its limits
 //! on connections and keyspaces from this, and the check of a host derives the recommended limit on files.
 
+use distribkv_cluster::config::Settings;
 use distribkv_edge::EdgeLimits;
-use distribkv_shard::config::Settings;
 
 /// Files that clients cannot take: a quarter of all, within these bounds. A node that needs more than
 /// [`OF_SMALL_NODE`] adds the difference.

@@ -6,8 +6,8 @@ use std::fs;
 use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::host::open::{NodeConfig, open_identity};
+use distribkv_cluster::config::Settings;
 use distribkv_log::{LANE_DIR_PREFIX, table_of_name};
-use distribkv_shard::config::Settings;
 
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, KVCTL, SHARDS, get, key_of, put, web};

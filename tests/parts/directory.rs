@@ -13,6 +13,8 @@ use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::{Add, Catalog, Change};
 use distribkv_env::{Env, File as _, OpenMode};
 use distribkv_log::metadata::identity::FreshIdentity;
 use distribkv_log::{
@@ -20,8 +22,6 @@ use distribkv_log::{
     RecoveredAt, Recovery, TableRef, table_name,
 };
 use distribkv_raft::{Configuration, Entry, HardState, Member, Membership, ReplicaId, Stamp, Standing};
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::{Add, Catalog, Change};
 use distribkv_shard::tables::OpenTable;
 use distribkv_state::kv::{self, Command, KvState, Limits, Previous, RequestId, Write, session_id};
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use distribkv_base::ids::{ClusterId, NodeId, ShardId};
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::placement::{
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::placement::{
     Announcement, Announcements, FirstRows, PlacementChange, Replicas, Site,
 };
-use distribkv_shard::members::{Catalog, Keyspaces};
+use distribkv_cluster::members::{Catalog, Keyspaces};
 
 /// `letters` has the zone of each node. A space is no zone.
 fn restored(letters: &str, replicas: Replicas, shards: u32) -> (FirstRows, Catalog) {

@@ -36,17 +36,17 @@ use distribkv::inspect::{Selection, dump, verify};
 use distribkv::kv::backup::{BackupHeader, BackupPart, BackupReader, BackupWriter};
 use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_base::level::Level;
+use distribkv_cluster::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_cluster::hint::{Hint, HintKind};
+use distribkv_cluster::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
+use distribkv_cluster::members::{GroupReport, Votes};
+use distribkv_cluster::place::Layout;
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
-use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
-use distribkv_shard::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
-use distribkv_shard::members::{GroupReport, Votes};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
-use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
-use distribkv_shard::route::place::Layout;
 use distribkv_shard::route::sign::{Hearsay, Sign, Version};
 use distribkv_shard::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use distribkv_shard::members::Catalog;
+use distribkv_cluster::members::Catalog;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::Command;
 

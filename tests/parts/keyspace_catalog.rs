@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use distribkv_base::ids::{ClusterId, ShardId};
-use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::KeyspaceChange::{
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::KeyspaceChange::{
     Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
 };
-use distribkv_shard::members::{
+use distribkv_cluster::members::{
     CATALOG_BYTES_MAX, Catalog, KEYSPACES_MAX, KeptHistory, KeyspaceChange, KeyspaceRefusal as Refusal,
     Keyspaces, NewGroup, SettingsChange, keyspace_number,
 };
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use distribkv_cluster::config::Settings;
 use distribkv_env::metrics::{Kind, Metric, keyspaces};
-use distribkv_shard::config::Settings;
 
 const ARCHIVER: &str = include_str!("../../src/crates/archive/src/archiver/metrics.rs");
 const METRICS: &str = include_str!("../../tuning/metrics.md");

@@ -10,7 +10,7 @@ use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Cell, Disk, Measured, OpenFiles, Pace, State, advise, findings, matters_at_start};
-use distribkv_shard::config::{Io, Settings};
+use distribkv_cluster::config::{Io, Settings};
 
 /// A suitable host with a fast disk.
 fn good_host() -> Host {

@@ -28,22 +28,26 @@ const LAYERS: &[(&str, &str)] = &[
     ("client::wire", ""),
     ("client::tls", "base::input"),
     ("client", "base::input client::wire client::tls"),
-    ("shard::config", "base::input"),
-    ("shard::members", "base::input raft log shard::config"),
-    ("shard::admission", "log env shard::config shard::members"),
-    ("shard::route", "raft state::kv state::mvcc state::machine shard::members"),
-    ("shard::runner_config", "raft state::kv shard::members shard::route"),
+    ("cluster", "state::machine"),
+    ("cluster::config", "base::input"),
+    ("cluster::members", "base::input raft log cluster::config"),
+    ("cluster::admission", "log env cluster::config cluster::members"),
+    ("shard::route", "raft state::kv state::mvcc state::machine cluster cluster::members"),
+    ("shard::runner_config", "raft state::kv cluster::members cluster shard::route"),
     ("shard::counters", "raft env::metrics"),
     ("shard::fair_queue", "env"),
     ("shard::share", ""),
-    ("shard::calls", "raft env state::kv shard::members shard::route shard::runner_config shard::share"),
+    (
+        "shard::calls",
+        "raft env state::kv cluster::members cluster shard::route shard::runner_config shard::share",
+    ),
     (
         "shard::storage::files",
         "log env env::metrics state::engine state::kv state::mvcc state::machine shard::runner_config",
     ),
     (
         "shard::storage",
-        "raft log env env::metrics state::engine state::machine shard::route shard::runner_config \
+        "raft log env env::metrics state::engine state::machine cluster shard::route shard::runner_config \
          shard::counters shard::calls shard::storage::files shard::share",
     ),
     ("shard::tables", "shard::runner_config shard::storage shard::storage::files"),
@@ -55,61 +59,61 @@ const LAYERS: &[(&str, &str)] = &[
     ("shard::status", "raft log env shard::storage"),
     (
         "shard::turn",
-        "raft log env state::engine shard::route shard::runner_config shard::calls shard::storage \
+        "raft log env state::engine cluster shard::route shard::runner_config shard::calls shard::storage \
          shard::storage::files",
     ),
     (
         "shard::service",
-        "raft env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
+        "raft env env::metrics state::engine state::kv state::mvcc state::machine cluster shard::route \
          shard::runner_config shard::storage shard::storage::files shard::turn shard::fair_queue",
     ),
     // It names neither `kv` nor `mvcc`.
     (
         "shard::replica",
-        "raft log env env::metrics state::engine state::machine shard::members shard::route \
+        "raft log env env::metrics state::engine state::machine cluster::members cluster shard::route \
          shard::runner_config shard::counters shard::calls shard::storage shard::storage::files \
          shard::status shard::turn shard::service shard::fair_queue",
     ),
     // The runner, and the exports of the crate.
     (
         "shard",
-        "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::members \
-         shard::admission shard::route shard::runner_config shard::calls shard::storage \
+        "raft log env env::metrics state::engine state::kv state::mvcc state::machine cluster::members \
+         cluster::config cluster::admission cluster shard::route shard::runner_config shard::calls shard::storage \
          shard::storage::files shard::status shard::turn shard::replica shard::fair_queue",
     ),
     (
         "edge",
-        "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
-         shard::config shard::members shard::fair_queue shard::share state::etcd_snapshot",
+        "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard cluster \
+         shard::route cluster::config cluster::members shard::fair_queue shard::share state::etcd_snapshot",
     ),
     (
         "archive",
         "base::input state::engine state::kv state::mvcc state::auth state::machine state::expiring \
-         state::etcd_snapshot client client::wire raft log shard::members shard::route shard::replay \
-         shard::tables",
+         state::etcd_snapshot client client::wire raft log cluster::members cluster shard::route \
+         shard::replay shard::tables",
     ),
     ("distribkv::flags", ""),
-    ("distribkv::tune", "shard::config shard::route edge"),
+    ("distribkv::tune", "cluster::config cluster shard::route edge"),
     (
         "distribkv::inspect",
-        "raft log env state::engine state::kv state::mvcc state::machine shard::route \
-         shard::config shard::members",
+        "raft log env state::engine state::kv state::mvcc state::machine cluster shard::route \
+         cluster::config cluster::members",
     ),
     (
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
-         state::machine state::expiring client::tls shard shard::config shard::admission shard::route \
-         shard::tables edge shard::members shard::fair_queue shard::replay state::etcd_snapshot archive \
-         distribkv::inspect",
+         state::machine state::expiring client::tls shard cluster::config cluster::admission cluster \
+         shard::route shard::tables edge cluster::members shard::fair_queue shard::replay \
+         state::etcd_snapshot archive distribkv::inspect",
     ),
 ];
 
 /// Pure data types and constants that one module may use, although its layer may not use theirs.
 const DATA_TYPES: &[(&str, &str)] = &[
-    ("shard::members::placement::model", "shard::route::place::Layout"),
+    ("cluster::members::placement::model", "cluster::place::Layout"),
     ("shard::route::export", "state::engine::backup::BackupPart"),
     ("shard::route::groups", "log::Holdings"),
-    ("shard::route::place", "shard::config::CLUSTER_NODES_MAX"),
+    ("cluster::place", "cluster::config::CLUSTER_NODES_MAX"),
 ];
 
 /// The layers inside `edge`, from the top. A module may use only those of later rows.
@@ -166,7 +170,7 @@ fn missing_modules(sources: &[Source]) -> BTreeSet<String> {
 fn missing_modules_are_found() {
     let missing = missing_modules(&[Source::of_rust("src/crates/shard/src/route/mod.rs", "")]);
     assert!(!missing.contains("shard::route"));
-    for name in ["shard::config", "shard::route::place", "edge::grpc", "kvctl::shared"] {
+    for name in ["cluster::config", "cluster::place", "edge::grpc", "kvctl::shared"] {
         assert!(missing.contains(name), "{name}");
     }
 }

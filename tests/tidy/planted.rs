@@ -5,7 +5,7 @@ use crate::{check, lines_found};
 
 /// The directories to which the rule applies.
 const DIRS: [&str; 4] =
-    ["src/crates/raft/", "src/crates/state/", "src/crates/log/", "src/crates/shard/src/admission/"];
+    ["src/crates/raft/", "src/crates/state/", "src/crates/log/", "src/crates/cluster/src/admission/"];
 
 /// Finds each use of a planted bug that does not begin an `if` whose block runs only with that bug.
 fn mixed_conditions(source: &Source, found: &mut Found) {
@@ -50,7 +50,7 @@ if planted.is(A)
     && let Some(b) = c
 {
 ";
-    for dir in ["raft/src", "state/src", "log/src", "shard/src/admission"] {
+    for dir in ["raft/src", "state/src", "log/src", "cluster/src/admission"] {
         let path = format!("src/crates/{dir}/x.rs");
         assert_eq!(lines_found(&path, text, mixed_conditions), [3, 4, 5, 6, 7, 8, 9, 10]);
     }

@@ -13,6 +13,8 @@ const PURE: &[&str] = &[
     "src/crates/base/src/ids.rs",
     "src/crates/base/src/planted.rs",
     "src/crates/base/src/slot.rs",
+    "src/crates/cluster/src/hint.rs",
+    "src/crates/cluster/src/place.rs",
     "src/crates/raft/src/",
     "src/crates/shard/src/route/",
     "src/crates/state/src/",

@@ -21,9 +21,9 @@ use distribkv_archive::point::Target;
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::path;
 use distribkv_base::keyspace::is_name;
-use distribkv_shard::config::{Io, LogFormat, Settings};
-use distribkv_shard::members::placement::Replicas;
-use distribkv_shard::route::place::GROUP_NAMES;
+use distribkv_cluster::config::{Io, LogFormat, Settings};
+use distribkv_cluster::members::placement::Replicas;
+use distribkv_cluster::place::GROUP_NAMES;
 
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
 ///

@@ -5,10 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
+use distribkv_cluster::config::Settings;
 use distribkv_edge::limits::heap_level;
 use distribkv_env::os::usage::Usage;
 use distribkv_env::os::{cgroup, heap};
-use distribkv_shard::config::Settings;
 use distribkv_shard::tables::MemoryBudget;
 
 use crate::tune::{executors, gather};

@@ -10,10 +10,10 @@ use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_archive::source::Image;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::place::additional_groups;
 use distribkv_edge::etcd_snapshot::HashCheck;
 use distribkv_log::metadata::etcd_guard::data_dir_of;
-use distribkv_shard::config::Settings;
-use distribkv_shard::route::place::additional_groups;
 
 use crate::restore_history::History;
 use crate::restore_source::read_etcd;

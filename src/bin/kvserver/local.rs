@@ -20,10 +20,10 @@ use std::time::Duration;
 use distribkv::host::exit::code;
 use distribkv::host::start::{directory, replacement};
 use distribkv_client::wire::v1::change_members_request::Add;
+use distribkv_cluster::config::{CLUSTER_NODES_MAX, LogFormat};
 use distribkv_env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
 use distribkv_env::os::process;
 use distribkv_env::os::signal::is_ignored;
-use distribkv_shard::config::{CLUSTER_NODES_MAX, LogFormat};
 
 use crate::args::LocalArgs;
 use crate::local_placement::LocalPlacement;

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use distribkv::host::exit::Exit;
+use distribkv_cluster::config::{LogFormat, Settings};
 use distribkv_env::journal::{Priority, is_journal};
-use distribkv_shard::config::{LogFormat, Settings};
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;

@@ -38,10 +38,10 @@ use clap::{CommandFactory as _, Parser as _};
 use distribkv::flags;
 use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::split_flags;
+use distribkv_cluster::config::LogFormat;
 use distribkv_edge::ETCD_VERSION;
 use distribkv_env::os::heap::{defer_huge_pages, resume_huge_pages};
 use distribkv_env::os::ring_memory::RingMemory;
-use distribkv_shard::config::LogFormat;
 use mimalloc::MiMalloc;
 
 use args::{Cli, Command, NodeArgs};

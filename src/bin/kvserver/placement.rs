@@ -14,9 +14,9 @@
 //! because it was set on purpose.
 
 use distribkv::host::exit::Exit;
+use distribkv_cluster::config::{Cores, Settings};
 use distribkv_env::executor::{CorePlacement, ExecutorError};
 use distribkv_env::os::cpu;
-use distribkv_shard::config::{Cores, Settings};
 
 /// The number of cores that a node with these settings runs on.
 pub fn cores_of(settings: &Settings) -> Result<u32, Exit> {

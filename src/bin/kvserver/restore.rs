@@ -18,14 +18,14 @@ use distribkv::host::start::setup::Origin;
 use distribkv_archive::source::spool::SPOOL_FILE;
 use distribkv_archive::source::{Image, Source};
 use distribkv_base::ids::ClusterId;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::Keyspaces;
+use distribkv_cluster::members::placement::FirstRows;
+use distribkv_cluster::place::{GroupKind, system_group};
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::Keyspaces;
-use distribkv_shard::members::placement::FirstRows;
-use distribkv_shard::route::place::{GroupKind, system_group};
 
 use crate::args::{NodeArgs, RestoreArgs, setup_of};
 use crate::event::{self, Event};

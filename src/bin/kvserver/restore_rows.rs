@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use distribkv::host::restore::holds;
 use distribkv::host::start::settings::Sources;
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::config::{CLUSTER_NODES_MAX, Settings, ZONE_BYTES_MAX, is_valid_zone};
-use distribkv_shard::members::placement::FirstRows;
+use distribkv_cluster::config::{CLUSTER_NODES_MAX, Settings, ZONE_BYTES_MAX, is_valid_zone};
+use distribkv_cluster::members::placement::FirstRows;
 
 use crate::args::RestoreArgs;
 use crate::event::Event;

@@ -11,8 +11,8 @@ use distribkv_archive::point::some_of;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Chosen, Image, NewShards, Options, Source, SourceError};
 use distribkv_base::ids::ClusterId;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::placement::FirstRows;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::placement::FirstRows;
 use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
 
 use crate::args::RestoreArgs;

@@ -8,8 +8,8 @@ use distribkv_archive::source::{BackupFault, Image};
 use distribkv_archive::time::Time;
 use distribkv_base::ids::{ClusterId, NodeId, Revision};
 use distribkv_base::size::Size;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::{KeptHistory, Keyspaces};
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::{KeptHistory, Keyspaces};
 use distribkv_state::auth::Policy;
 
 /// The last line of a restore. `revision` is that of the point, if the image is from an archive.

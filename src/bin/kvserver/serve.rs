@@ -21,15 +21,15 @@ use distribkv_base::input::address::host_and_port;
 use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
 use distribkv_client::tls::{NodeTls, start_reloading};
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::KEYSPACES_MAX;
+use distribkv_cluster::place::{additional_groups, legend};
 use distribkv_edge::EdgeLimits;
 use distribkv_edge::members::Members;
 use distribkv_edge::scope::port::{Port, Role};
 use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::signal::{self, Notification};
 use distribkv_env::os::{cgroup, process};
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::KEYSPACES_MAX;
-use distribkv_shard::route::place::{additional_groups, legend};
 use sd_notify::NotifyState;
 
 use crate::event::Event;

@@ -17,8 +17,8 @@ use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_client::tls::NodeTls;
+use distribkv_cluster::admission::Invitation;
 use distribkv_env::Env as _;
-use distribkv_shard::admission::Invitation;
 
 use crate::args::NodeArgs;
 use crate::event::{self, Event};

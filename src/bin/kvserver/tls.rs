@@ -10,9 +10,9 @@ use distribkv_base::input::address::host_and_port;
 use distribkv_client::tls::{
     ClientTls, Files, Issued, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, Subject, TlsError,
 };
+use distribkv_cluster::config::{Node, Settings};
+use distribkv_cluster::members::{Member, address_of};
 use distribkv_edge::scope::port::{Port, Role};
-use distribkv_shard::config::{Node, Settings};
-use distribkv_shard::members::{Member, address_of};
 
 /// The validity of a generated certificate.
 const VALID_DAYS: i64 = 3650;

@@ -21,9 +21,9 @@ use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
 use distribkv_base::size::Size;
+use distribkv_cluster::config::Settings;
 use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::signal;
-use distribkv_shard::config::Settings;
 
 use crate::args::{NodeArgs, TuneArgs, setup_of};
 use crate::placement::{cores_of, placements};

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_cluster::members::{Catalog, Member};
 use distribkv_edge::scope::source::{Gathering, NodeView, Source};
 use distribkv_env::backend::Backend;
 use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
@@ -25,7 +26,6 @@ use distribkv_env::occupancy::Occupancy;
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::Questions;
-use distribkv_shard::members::{Catalog, Member};
 use distribkv_shard::route::parcel::Report;
 use futures_lite::future::{or, zip};
 

@@ -22,12 +22,12 @@ use std::path::{Path, PathBuf};
 use distribkv_archive::source::backup::mirror_warning;
 use distribkv_base::ids::{ClusterId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::Keyspace;
+use distribkv_cluster::members::placement::FirstRows;
+use distribkv_cluster::place::additional_groups;
 use distribkv_env::Env;
 use distribkv_log::Identity;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::Keyspace;
-use distribkv_shard::members::placement::FirstRows;
-use distribkv_shard::route::place::additional_groups;
 use distribkv_state::expiring::Expiring;
 use distribkv_state::mvcc::Stage;
 

@@ -4,8 +4,8 @@ use std::io;
 
 use distribkv_archive::source::BackupFile;
 use distribkv_base::ids::ClusterId;
+use distribkv_cluster::config::Settings;
 use distribkv_env::Env;
-use distribkv_shard::config::Settings;
 use distribkv_state::etcd_snapshot::{Contents, ReadAt};
 
 use super::error::RestoreError;

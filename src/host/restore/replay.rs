@@ -8,12 +8,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, ShardId};
+use distribkv_cluster::config::Settings;
 use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::TableSet;
 use distribkv_log::read::read_only::EntryReader;
 use distribkv_raft::{Entry, Standing};
-use distribkv_shard::config::Settings;
 use distribkv_shard::replay::{Replay, ReplayLimits};
 use distribkv_shard::tables::GroupFiles;
 use distribkv_state::engine::RestoredAt;

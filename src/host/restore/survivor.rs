@@ -19,6 +19,9 @@ use std::rc::Rc;
 use distribkv_base::ids::{Index, Instance, LaneId, ShardId, Term};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::placement::{CopyRole, ReplicaCopy};
+use distribkv_cluster::members::{Catalog, Keyspaces};
 use distribkv_env::Env;
 use distribkv_log::metadata::instance::InstanceRecord;
 use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
@@ -27,9 +30,6 @@ use distribkv_log::read::read_only::{
 };
 use distribkv_log::{Identity, OpenError, PeerDirectory, TableRef, table_name};
 use distribkv_raft::Standing;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::placement::{CopyRole, ReplicaCopy};
-use distribkv_shard::members::{Catalog, Keyspaces};
 use distribkv_shard::tables::TableReadError;
 use distribkv_state::machine::Kind;
 

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::placement::CopyRules;
+use distribkv_cluster::members::{Catalog, Keyspaces};
+use distribkv_cluster::place::system_group;
 use distribkv_env::Env;
 use distribkv_log::Identity;
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::placement::CopyRules;
-use distribkv_shard::members::{Catalog, Keyspaces};
-use distribkv_shard::route::place::system_group;
 
 use super::error::RestoreError;
 use super::progress::WorkCounter;

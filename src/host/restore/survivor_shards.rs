@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
-use distribkv_shard::members::placement::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
-use distribkv_shard::route::place::GroupKind;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;

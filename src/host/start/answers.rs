@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::input::address::are_same;
-use distribkv_shard::admission::Invitation;
-use distribkv_shard::members::Catalog;
+use distribkv_cluster::admission::Invitation;
+use distribkv_cluster::members::Catalog;
 
 use super::stored::Refusal;
 use crate::host::exit::Exit;

@@ -10,11 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use distribkv_archive::source::BackupFile as _;
+use distribkv_cluster::members::Catalog;
 use distribkv_edge::etcd_snapshot::{LOG_START_BYTES, RestoredLog};
 use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR, data_dir_of};
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
-use distribkv_shard::members::Catalog;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 

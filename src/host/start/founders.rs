@@ -9,9 +9,9 @@
 
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
+use distribkv_cluster::config::{CLUSTER_NODES_MAX, Cluster, Settings};
+use distribkv_cluster::members::Founding;
 use distribkv_edge::members::Member;
-use distribkv_shard::config::{CLUSTER_NODES_MAX, Cluster, Settings};
-use distribkv_shard::members::Founding;
 
 use super::setup::{Founders, Listed, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup, peer_url};
 use super::url::{Url, is_name, texts};

@@ -25,10 +25,10 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use distribkv_base::ids::ClusterId;
+use distribkv_cluster::config::Cluster;
 use distribkv_log::Disagreement::{self, Nodes, Shards};
 use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use distribkv_log::{CLUSTER_FILE, Identity};
-use distribkv_shard::config::Cluster;
 
 use super::stored::{Refusal, Stored};
 use crate::host::exit::Exit;

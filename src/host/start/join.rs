@@ -1,8 +1,8 @@
 //! Decides as which member a node with an empty data directory joins a running cluster.
 
+use distribkv_cluster::admission::Invitation;
+use distribkv_cluster::members::Member;
 use distribkv_log::LostDirectory;
-use distribkv_shard::admission::Invitation;
-use distribkv_shard::members::Member;
 
 use super::answers::{Answers, Decision, Step};
 use super::setup::{Origin, Setup};

@@ -6,7 +6,7 @@
 
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
-use distribkv_shard::members::{Catalog, Member};
+use distribkv_cluster::members::{Catalog, Member};
 
 use super::answers::{Answers, Step};
 use super::setup::{Origin, Setup};

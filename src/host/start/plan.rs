@@ -16,9 +16,9 @@ use std::fmt;
 
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
+use distribkv_cluster::config::CLUSTER_NODES_MAX;
+use distribkv_cluster::members::{Catalog, Member, address_of};
 use distribkv_log::OpenError::Disagrees;
-use distribkv_shard::config::CLUSTER_NODES_MAX;
-use distribkv_shard::members::{Catalog, Member, address_of};
 
 use super::answers::{Answers, Decision, Step};
 use super::directory::{Content, Convertible, Directory};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use distribkv_cluster::config::Settings;
 use distribkv_edge::members::Member;
 use distribkv_edge::scope::port::Port;
 use distribkv_log::LostDirectory;
-use distribkv_shard::config::Settings;
 
 use super::url::{Place, Url};
 

@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::Catalog;
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::starts::{Starts, Superseded};
 use distribkv_log::metadata::two_copy_file::{FORMAT, TwoCopyKind};
 use distribkv_log::{Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
-use distribkv_shard::config::Cluster;
-use distribkv_shard::members::Catalog;
 
 use super::setup::ADDRESS_DEFAULT;
 use crate::host::exit::{Exit, code};

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::{authpb, etcdserverpb as etcd, v1};
-use distribkv_shard::members::{Member, MemberState};
+use distribkv_cluster::members::{Member, MemberState};
 use distribkv_state::auth::ROOT;
 use futures_lite::future::or;
 use prost::Message as _;

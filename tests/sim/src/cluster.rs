@@ -37,13 +37,13 @@ use distribkv::host::open::{NodeConfig, open_identity};
 use distribkv::host::store::{NodeFacts, NodeStore};
 use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
+use distribkv_cluster::admission::Rejection;
+use distribkv_cluster::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
+use distribkv_cluster::members::MemberState;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::RecoveredAt;
-use distribkv_shard::admission::Rejection;
-use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
-use distribkv_shard::members::MemberState;
 use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
 use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 

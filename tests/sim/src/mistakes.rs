@@ -1,7 +1,7 @@
 //! The operator's changes of addresses, some of them mistyped, and starts on the wrong directory.
 
 use distribkv_base::ids::NodeId;
-use distribkv_shard::members::{Catalog, Change, Member};
+use distribkv_cluster::members::{Catalog, Change, Member};
 
 use crate::cluster::{Cluster, Presence};
 use crate::disk::Crash;

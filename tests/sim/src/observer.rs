@@ -10,8 +10,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use distribkv_base::ids::{Index, Instance, NodeId, Revision, ShardId, Term};
+use distribkv_cluster::members::Catalog;
 use distribkv_raft::{Message, QuorumStatus};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
 
 use crate::marks::{Mark, Marks};

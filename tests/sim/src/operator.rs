@@ -10,9 +10,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use distribkv_edge::members::MemberError;
 use distribkv_env::signal::AnswerReceiver;
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use futures_lite::FutureExt as _;
 
 use crate::cluster::{Cluster, EdgeCore, Presence, first_address};

@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_cluster::place::system_group;
 use distribkv_env::BLOCK_BYTES;
 use distribkv_log::metadata::reach::REACH_NAMES;
-use distribkv_shard::route::place::system_group;
 
 use crate::cluster::Cluster;
 use crate::disk::Crash;

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{Instance, NodeId};
-use distribkv_shard::members::{Add, Change};
+use distribkv_cluster::members::{Add, Change};
 
 use crate::cluster::{Cluster, Presence, first_address};
 use crate::disk::Crash;

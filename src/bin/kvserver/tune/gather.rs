@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use distribkv::host::exit::Exit;
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
+use distribkv_cluster::config::Settings;
 use distribkv_env::executor::lockable_bytes;
 use distribkv_env::os::cgroup::{Cgroups, meminfo_bytes};
 use distribkv_env::os::{cpu, disk, process, uring};
-use distribkv_shard::config::Settings;
 
 use crate::placement::online_cpus;
 
@@ -66,7 +66,7 @@ fn load_milli(line: &str) -> Option<u64> {
 
 fn io_uring(settings: &Settings) -> IoUring {
     // A filter may end the process for the attempt.
-    if settings.node.io == distribkv_shard::config::Io::Epoll {
+    if settings.node.io == distribkv_cluster::config::Io::Epoll {
         return IoUring::Refused { error: "not tried".into(), disabled: None, is_filtered: false };
     }
     match uring::probe() {

@@ -11,7 +11,7 @@ use distribkv_base::codec::Sink as _;
 use distribkv_client::wire::v1::{
     ExportSettingsRequest, ExportSettingsResponse, ExportedSettings, exported_settings::Served,
 };
-use distribkv_shard::members::Keyspaces;
+use distribkv_cluster::members::Keyspaces;
 use distribkv_state::auth::{Head, Policy};
 use distribkv_state::engine::backup::BACKUP_SHARDS_MAX;
 use prost::Message as _;

@@ -48,17 +48,12 @@
 //! | `fair_queue` | the shares of keyspaces in the time of the core |
 //! | `share` | the part of a limit that one keyspace or client may have |
 //! | `runner_config`, `counters` | the configuration of a runner; counters for the metrics |
-//! | [`route`] | the table of groups, placement, and the messages between cores and nodes (pure) |
-//! | [`admission`], [`members`] | which nodes may join and vote; the catalog and its changes |
-//! | [`config`] | the settings of a node |
+//! | [`route`] | the table of groups, and the messages between cores and nodes (pure) |
 //!
 //! All types stay on the core that created them. Cores share only permits and the budget of memory.
 
-pub mod admission;
-pub mod config;
 #[doc(hidden)]
 pub mod fair_queue;
-pub mod members;
 #[doc(hidden)]
 pub mod replay;
 pub mod route;
@@ -76,10 +71,13 @@ mod calls;
 mod status;
 mod counters;
 
-#[doc(hidden)]
-pub use admission::{Finalization, MemberVersion, RecordEffect};
 pub use calls::Answering;
 pub use calls::directory::{Directory, LeaderUpdate, ShardLeader};
+#[doc(hidden)]
+pub use distribkv_cluster::admission::{Finalization, MemberVersion, RecordEffect};
+/// The released paths of these modules.
+#[doc(hidden)]
+pub use distribkv_cluster::{admission, config, members};
 pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable, initial_standing};
 pub use runner::Runner;
 pub use runner::backup::{Backup, BackupFacts, TableFailure};

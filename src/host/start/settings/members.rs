@@ -1,9 +1,9 @@
 //! The listeners and the addresses of each kind of node: with `--peers`, with `--join`, and with etcd's
 //! settings.
 
+use distribkv_cluster::members::{address_of, is_unspecified};
 use distribkv_edge::members::Member;
 use distribkv_edge::scope::port::{Port, Role};
-use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::sources::Sources;
 use crate::host::start::setup::{self, Advertised, Founders, Listed, Origin, Setup, peer_url};

@@ -15,8 +15,8 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use distribkv_base::input::address;
+use distribkv_cluster::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 use distribkv_env::os::cgroup;
-use distribkv_shard::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 
 use super::directory::{Directory, has_identity};
 use super::setup::{ADDRESS_DEFAULT, NAME_DEFAULT, Origin, Setup};

@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 
 use distribkv_base::input::path;
+use distribkv_cluster::config::Settings;
 use distribkv_edge::scope::port::Role;
-use distribkv_shard::config::Settings;
 
 use super::given::{Given, Source};
 use super::sources::Sources;

@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use distribkv_base::input::{duration, path, text};
-use distribkv_shard::config::{PROFILE_NAMES, Settings, built_in_profile};
+use distribkv_cluster::config::{PROFILE_NAMES, Settings, built_in_profile};
 
 use super::etcd_file;
 use super::given::{Given, Source};

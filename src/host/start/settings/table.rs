@@ -1,5 +1,5 @@
 //! Every setting of `kvserver`, and of etcd 3.4 to 3.7. A new setting takes one row here, and its field in
-//! [`distribkv_shard::config`].
+//! [`distribkv_cluster::config`].
 
 use Kind::{Interval, List, Member, Number, Quota, Secret, Switch, Text, Unsupported};
 use Protects::{NoLower, NoMoreNames, SameFile, StaysOn, Yes};

@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
+use distribkv_cluster::config::{PROFILE_NAMES, built_in_profile};
 use distribkv_edge::scope::port::Role;
-use distribkv_shard::config::{PROFILE_NAMES, built_in_profile};
 
 use super::*;
 use crate::host::start::directory::Content;

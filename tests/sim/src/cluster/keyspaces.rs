@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::{Catalog, Keyspace, KeyspaceChange};
+use distribkv_cluster::place::system_group;
 use distribkv_edge::Store as _;
 use distribkv_edge::members::{AdminError, KeyspaceAdmin};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::table_of_name;
-use distribkv_shard::members::{Catalog, Keyspace, KeyspaceChange};
-use distribkv_shard::route::place::system_group;
 use distribkv_state::mvcc::Import;
 
 use super::{Cluster, EdgeCore};

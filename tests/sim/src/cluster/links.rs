@@ -22,14 +22,14 @@ use distribkv::host::node::NodeCore;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::admission::descent::second_hello;
+use distribkv_cluster::admission::{
+    Greeting, Hello, Introduction, LinkPlace, PeerLink, Refusal, Rejection, Standing, Verdict,
+};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 use distribkv_log::RecoveredAt;
 use distribkv_raft::{Body as RaftBody, Message};
-use distribkv_shard::admission::descent::second_hello;
-use distribkv_shard::admission::{
-    Greeting, Hello, Introduction, LinkPlace, PeerLink, Refusal, Rejection, Standing, Verdict,
-};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind, Request};
 use distribkv_shard::route::parcel::{Call, Parcel, Reply};
 use distribkv_state::kv::operations_in;

@@ -13,12 +13,12 @@ use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::setup::{Advertised, Origin, Setup};
 use distribkv::host::start::stored::Refusal;
 use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_cluster::admission::Invitation;
+use distribkv_cluster::members::{Catalog, Change, Start};
 use distribkv_edge::members::{CatalogStore, Controller, MemberError};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::{LostDirectory, RecoveredAt};
-use distribkv_shard::admission::Invitation;
-use distribkv_shard::members::{Catalog, Change, Start};
 
 use super::{Cluster, EdgeCore, first_address};
 use crate::disk::Crash;

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::{Move, PlacementChange, Purpose};
+use distribkv_cluster::members::{Catalog, Change, MemberState};
+use distribkv_cluster::place::system_group;
 use distribkv_edge::Store;
 use distribkv_edge::members::{CatalogStore, MemberError};
 use distribkv_env::metrics::Readings;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::ReplicaStatus;
-use distribkv_shard::members::placement::{Move, PlacementChange, Purpose};
-use distribkv_shard::members::{Catalog, Change, MemberState};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
-use distribkv_shard::route::place::system_group;
 use distribkv_state::kv;
 
 use super::{Cluster, EdgeCore};

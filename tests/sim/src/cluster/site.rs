@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use distribkv::host::exit::Exit;
 use distribkv_base::ids::NodeId;
-use distribkv_shard::config::Cluster as ClusterSettings;
+use distribkv_cluster::config::Cluster as ClusterSettings;
 
 use super::links::Packet;
 use super::{Cluster, ClusterConfig, Presence};

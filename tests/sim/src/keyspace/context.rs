@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use distribkv::host::store::NodeStore;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_cluster::place::etcd_group;
 use distribkv_edge::keyspace::Keyspace;
 use distribkv_edge::watch::{Hub, WatchLimits};
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::place::etcd_group;
 
 use super::pair::Side;
 use super::record::Record;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
-use distribkv_shard::members::placement::Placement;
+use distribkv_cluster::members::placement::Placement;
 
 use super::ELECTION;
 use crate::disk::{Crash, DiskConfig, Latency, Stall};

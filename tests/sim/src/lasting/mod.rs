@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
-use distribkv_shard::members::placement::{PlacementChange, Replicas};
+use distribkv_cluster::members::placement::{PlacementChange, Replicas};
 use distribkv_shard::route::call::Request;
 use distribkv_state::kv::{Command, Previous, Write};
 

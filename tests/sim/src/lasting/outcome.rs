@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::Replicas;
+use distribkv_cluster::place::{etcd_group, system_group};
 use distribkv_edge::members::StopCheck;
 use distribkv_env::Env;
 use distribkv_env::signal::answer;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::Replicas;
 use distribkv_shard::route::call::Request;
-use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_state::kv::{Command, Previous, Write};
 
 use super::{ELECTION, Run};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_cluster::members::placement::Row;
 use distribkv_shard::CoreStatus;
-use distribkv_shard::members::placement::Row;
 
 use super::CHECK_INTERVAL;
 use super::faults::Faults;

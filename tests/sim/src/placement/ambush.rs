@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::members::Catalog;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::system_group;
 use distribkv_shard::route::parcel::Parcel;
-use distribkv_shard::route::place::system_group;
 
 use super::probes::Probes;
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distribkv_shard::members::Catalog;
+use distribkv_cluster::members::Catalog;
 
 use crate::cluster::{Cluster, EdgeCore, RunningBackup};
 use crate::executor::{WorldHandle, WorldTime};

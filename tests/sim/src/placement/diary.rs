@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{Holder, Row};
 use distribkv_raft::Stamp;
 use distribkv_shard::CoreStatus;
 use distribkv_shard::Role;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Holder, Row};
 
 use crate::executor::WorldHandle;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::members::Catalog;
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
-use distribkv_shard::members::Catalog;
 
 use super::ambush::{Event, Step};
 use super::replica_checks::stored_catalog;

@@ -5,10 +5,10 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{Obstacle, Placement, PlacementChange, Replicas};
 use distribkv_edge::members::MemberError;
 use distribkv_env::signal::AnswerReceiver;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Obstacle, Placement, PlacementChange, Replicas};
 use futures_lite::FutureExt as _;
 
 use super::ZONES;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_cluster::members::Catalog;
 use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::{CoreStatus, ReplicaStatus, ShardLeader};
 
 use super::ambush::{Event, Step};

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Placement, Replicas, Row};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{Placement, Replicas, Row};
 
 use super::ambush::{Event, Step};
 use crate::cluster::Cluster;

@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{CopyRole, CopyRules, ReplicaCopy};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{CopyRole, CopyRules, ReplicaCopy};
 use distribkv_shard::{CoreStatus, ReplicaStatus};
 
 use crate::cluster::Cluster;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::place::system_group;
 use distribkv_edge::Store as _;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::route::place::system_group;
 
 use crate::cluster::Cluster;
 use crate::marks::Mark;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::{PlacementChange, Replicas};
+use distribkv_cluster::members::{Add, Catalog, Change, MemberState};
 use distribkv_edge::members::MemberError;
-use distribkv_shard::members::placement::{PlacementChange, Replicas};
-use distribkv_shard::members::{Add, Catalog, Change, MemberState};
 use distribkv_shard::{ReplicaStatus, Role};
 
 use super::{LONG, Scenario};

@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_client::wire::etcdserverpb as etcd;
-use distribkv_edge::members::{AdminError, MemberError};
-use distribkv_shard::members::{
+use distribkv_cluster::members::{
     Catalog, KeptHistory, Keyspace, KeyspaceChange, KeyspaceGroup, NewGroup, SettingsChange,
 };
+use distribkv_edge::members::{AdminError, MemberError};
 use distribkv_state::auth::ROOT;
 use distribkv_state::mvcc::{Import, KeyValue, LeaseId};
 use prost::Message as _;

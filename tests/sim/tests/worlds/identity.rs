@@ -8,6 +8,8 @@ use std::time::Duration;
 use distribkv::host::exit::Exit;
 use distribkv::host::open::{NodeConfig, open_identity, stable_hash};
 use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
+use distribkv_cluster::config::Settings;
+use distribkv_cluster::members::{Add, Catalog, Change};
 use distribkv_env::Env as _;
 use distribkv_log::metadata::identity::FORMAT_NODES_MAX;
 use distribkv_log::metadata::identity::FreshIdentity;
@@ -16,8 +18,6 @@ use distribkv_log::{
     Identity, IdentityConfig, IdentityStore, LostDirectory, OpenError, PeerDirectory, RecordPeerError,
     RecoveredAt,
 };
-use distribkv_shard::config::Settings;
-use distribkv_shard::members::{Add, Catalog, Change};
 use sim::disk::{Crash, DiskConfig, Fault, Kind};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{World, WorldConfig};

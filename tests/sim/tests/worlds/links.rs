@@ -12,15 +12,15 @@ use distribkv::host::link::{
 };
 use distribkv::host::open::{NodeConfig, open_core, open_identity};
 use distribkv_base::ids::{CoreId, DirectoryId, Instance, NodeId};
+use distribkv_cluster::admission::{
+    Admission, AdmissionConfig, Decision, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing,
+    Verdict,
+};
+use distribkv_cluster::config::{Cluster, Node, Settings};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::starts::Ancestors;
-use distribkv_shard::admission::{
-    Admission, AdmissionConfig, Decision, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing,
-    Verdict,
-};
-use distribkv_shard::config::{Cluster, Node, Settings};
 use sim::disk::DiskConfig;
 use sim::env::{Machine, SimEnv};
 use sim::executor::{Process, World, WorldConfig};

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId};
+use distribkv_cluster::members::{Add, Change, ChangeError};
 use distribkv_edge::members::MemberError;
 use distribkv_raft::{Body, Message};
-use distribkv_shard::members::{Add, Change, ChangeError};
 use distribkv_shard::route::call::{Consistency, Request};
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_shard::{ReplicaStatus, Role};

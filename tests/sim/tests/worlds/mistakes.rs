@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribkv_shard::members::Change;
+use distribkv_cluster::members::Change;
 use sim::cluster::Presence;
 use sim::disk::{Crash, Stall};
 use sim::marks::Mark;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv::inspect::{Finding, Severity};
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::members::Change;
+use distribkv_cluster::members::Change;
 use distribkv_shard::route::call::{Consistency, Request};
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_shard::{Damages, Role};

@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, Revision};
+use distribkv_cluster::hint::{Hint, HintKind};
 use distribkv_env::metrics::Metric;
 use distribkv_raft as raft;
 use distribkv_shard::route::call::{Answered, Body, Consistency, Request};
 use distribkv_shard::route::etcd::{self, After, Question};
-use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_state::kv::{self, QueryAnswer};
 use distribkv_state::mvcc::{Command, LeaseId, Query};

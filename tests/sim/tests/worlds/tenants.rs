@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, Revision, ShardId};
 use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_cluster::members::{Catalog, KeyspaceChange, NewGroup};
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_shard::Role;
-use distribkv_shard::members::{Catalog, KeyspaceChange, NewGroup};
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_state::auth::ROOT;
 use distribkv_state::mvcc::{Import, KeyValue};

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, Index, LaneId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::{Catalog, KeyspaceChange, NewGroup, Roster, SettingsChange};
+use distribkv_cluster::place::{GroupKind, Layout, Place, UnknownGroup};
 use distribkv_env::Env;
 use distribkv_log::{Lane, LaneConfig, OnDamage};
 use distribkv_raft::ReadMode;
-use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Cost;
-use distribkv_shard::members::{Catalog, KeyspaceChange, NewGroup, Roster, SettingsChange};
 use distribkv_shard::route::call::{Body, Consistency, FailureKind, Request};
 use distribkv_shard::route::etcd::{self, After, Question};
 use distribkv_shard::route::groups::Groups;
-use distribkv_shard::route::place::{GroupKind, Layout, Place, UnknownGroup};
 use distribkv_shard::tables::{NodePermits, Permits, Snapshots};
 use distribkv_shard::{
     AutoCompaction, Config, Limits, ReplicaStart, Runner, Scrub, SnapshotAnswer, StartTable, Times, Wanted,

@@ -11,7 +11,7 @@ use distribkv_base::input::{path, size};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings, RateLimits};
-use distribkv_shard::config::{CompactionMode, Retention};
+use distribkv_cluster::config::{CompactionMode, Retention};
 use distribkv_shard::fair_queue::WEIGHT_MAX;
 
 use crate::shared::failure::Failure;

@@ -1,7 +1,7 @@
 //! The command line of `kvctl member`. The doc comments are the help texts.
 
 use clap::{Args, Subcommand};
-use distribkv_shard::members::placement::{ZONE_BYTES_MAX, is_valid_zone};
+use distribkv_cluster::members::placement::{ZONE_BYTES_MAX, is_valid_zone};
 
 /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
 #[derive(Debug, Subcommand)]

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{Context, SHA256};
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::planted::Planted;
-use distribkv_shard::members::Keyspaces;
+use distribkv_cluster::members::Keyspaces;
 use distribkv_state::auth::{Mode, Policy, ROOT};
 use distribkv_state::etcd_snapshot::Contents;
 use distribkv_state::mvcc::LeaseId;

@@ -6,7 +6,7 @@ use std::fs::File;
 use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::size::Size;
-use distribkv_shard::members::{Keyspace, Keyspaces};
+use distribkv_cluster::members::{Keyspace, Keyspaces};
 use distribkv_state::auth::{Head, POLICY_KEY, Policy, part_key};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use distribkv_state::engine::table::PAGE_BYTES;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
+use distribkv_cluster::members::{Member, MemberState};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Member, MemberState};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::auth::{
     Change, Head, PARTS_PER_CALL_MAX, POLICY_KEY, PasswordHash, Policy, ROOT, Refusal, part_key,

@@ -7,9 +7,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
-use distribkv_shard::members::Catalog;
 use futures_lite::future::or;
 
 use super::Edge;

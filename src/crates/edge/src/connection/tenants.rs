@@ -11,10 +11,10 @@ use std::time::Duration;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::members::{Catalog, KeyspaceSettings};
 use distribkv_env::metrics::Readings;
 use distribkv_env::metrics::keyspaces::RateLimits;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
 use super::Edge;

@@ -8,8 +8,8 @@
 
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;
+use distribkv_cluster::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use distribkv_env::Env;
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::Query;
 

@@ -1,7 +1,7 @@
 //! The status of a snapshot, a backup or a defragmentation that has failed.
 
 use distribkv_client::wire::v1::Reason;
-use distribkv_shard::route::place::legend;
+use distribkv_cluster::place::legend;
 use distribkv_shard::{TableFailure, WriteFault};
 
 use super::status::{Code, Status};

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Body, Consistency, Failure, Request};
 use distribkv_state::kv::{self, ReadTxn};
 use serde::{Deserialize, Serialize};

@@ -19,14 +19,14 @@ use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, Revision, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
+use distribkv_cluster::config::Cluster;
+use distribkv_cluster::members::placement::{Announcements, Duty, Vote};
+use distribkv_cluster::members::{Binding, Catalog};
+use distribkv_cluster::place::{etcd_group, system_group};
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
-use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
-use distribkv_shard::members::placement::{Announcements, Duty, Vote};
-use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
-use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::route::wait::Wake;
 use distribkv_shard::{Finalization, LaneStatus, LogHolds, ReplicaStatus, ShardLeader, TableFailure};
 

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use distribkv_cluster::members::{Catalog, Start, address_of};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Start, address_of};
 use distribkv_shard::route::call::Consistency;
 use futures_lite::future::or;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::members::{self, Catalog, KeyspaceChange, KeyspaceRefusal};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{self, Catalog, KeyspaceChange, KeyspaceRefusal};
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{Answer, Command, Import, KeyRange, OpResult, Query, Range, Refusal, Returned};
 use futures_lite::future::or;

@@ -1,4 +1,4 @@
-//! The members of the cluster, for both APIs. [`distribkv_shard::members`] makes the decisions.
+//! The members of the cluster, for both APIs. [`distribkv_cluster::members`] makes the decisions.
 //!
 //! | module | content |
 //! |---|---|
@@ -21,8 +21,8 @@ pub(crate) mod archivers;
 
 use std::sync::Arc;
 
+use distribkv_cluster::members::{self, Catalog};
 use distribkv_env::Instant;
-use distribkv_shard::members::{self, Catalog};
 use distribkv_shard::route::call::Consistency;
 
 pub use crate::keyspace::published::{Member, Members};

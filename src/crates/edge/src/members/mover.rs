@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{Holder, Observed, Placement, Timers};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Holder, Observed, Placement, Timers};
 use distribkv_shard::route::call::{Body, Consistency, Request};
 
 use super::catalog_store::{CatalogStore, MemberError, REPORTS_AT_ONCE};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::{Shortfall, Stop, Verdicts};
+use distribkv_cluster::members::{Catalog, GroupReport};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::placement::{Shortfall, Stop, Verdicts};
-use distribkv_shard::members::{Catalog, GroupReport};
 use distribkv_shard::route::call::{Body, Request};
 use distribkv_state::kv::{Command, Previous, Write};
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use distribkv_client::wire::v1;
+use distribkv_cluster::members::KEYSPACES_MAX;
 use distribkv_env::Env;
-use distribkv_shard::members::KEYSPACES_MAX;
 use tokio::sync::MutexGuard;
 
 use super::{Service, UnaryCall};

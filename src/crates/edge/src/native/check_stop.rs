@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
+use distribkv_cluster::members::placement::Shortfall;
+use distribkv_cluster::members::{Catalog, ChangeError};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
-use distribkv_shard::members::placement::Shortfall;
-use distribkv_shard::members::{Catalog, ChangeError};
-use distribkv_shard::route::place::GroupKind;
 
 use super::UnaryCall;
 use super::members::status_of;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_client::wire::v1;
+use distribkv_cluster::place::GROUP_NAMES;
 use distribkv_env::Env;
-use distribkv_shard::route::place::GROUP_NAMES;
 
 use super::UnaryCall;
 use crate::grpc::{Code, RawMessage, Status};

@@ -9,12 +9,12 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, FinishRestore};
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{self, Reason};
+use distribkv_cluster::members::{
+    KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
+};
 use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_shard::fair_queue::WEIGHT_MAX;
-use distribkv_shard::members::{
-    KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
-};
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{Import, LeaseId, Stage};
 

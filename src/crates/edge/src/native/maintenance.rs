@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
 use distribkv_client::wire::v1;
+use distribkv_cluster::place::additional_groups;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::place::additional_groups;
 
 use super::{Scope, Service, UnaryCall, encode};
 use crate::access::{Caller, Freshness};

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
+use distribkv_cluster::members::placement::shard_bytes;
+use distribkv_cluster::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use distribkv_env::Env;
 use distribkv_env::metrics::Metric;
-use distribkv_shard::members::placement::shard_bytes;
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 
 use super::UnaryCall;
 use crate::access::Caller;

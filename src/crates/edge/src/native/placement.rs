@@ -7,11 +7,11 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::change_placement_request::Change as Requested;
-use distribkv_env::Env;
-use distribkv_shard::members::placement::{
+use distribkv_cluster::members::placement::{
     Placement, PlacementChange, Replicas, ZONE_BYTES_MAX, is_valid_zone,
 };
-use distribkv_shard::members::{Catalog, Change};
+use distribkv_cluster::members::{Catalog, Change};
+use distribkv_env::Env;
 
 use super::UnaryCall;
 use super::members::{change_of, status_of};

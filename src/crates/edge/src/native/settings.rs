@@ -3,8 +3,8 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use distribkv_client::wire::v1::{self, exported_settings::Served};
+use distribkv_cluster::members::{Catalog, Keyspace};
 use distribkv_env::Env;
-use distribkv_shard::members::{Catalog, Keyspace};
 use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 
 use super::UnaryCall;

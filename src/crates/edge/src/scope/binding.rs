@@ -11,8 +11,8 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::members::{Catalog, Keyspace};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Keyspace};
 
 use super::drain::Drain;
 use super::selection::{Doubt, SelectedBy, Selection};

@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use distribkv_base::planted::PlantedBug;
 use distribkv_client::wire::batch::answer_margin;
+use distribkv_cluster::members::Catalog;
 use distribkv_env::signal::{AnswerSender, Signal, answer};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind, Request};
 use distribkv_state::auth::{Denied, Rights};
 use futures_lite::future::{or, yield_now, zip};

@@ -38,9 +38,9 @@ use std::time::Duration;
 
 use distribkv_client::tls::NodeTls;
 use distribkv_client::wire::v1::Reason;
+use distribkv_cluster::members::Catalog;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::Catalog;
 use distribkv_state::kv;
 
 use crate::access::audit::{Auditor, Limiter};
@@ -204,7 +204,7 @@ impl<E: Env, S: Store> Scope<E, S> {
     }
 
     /// The computed plan of a committed catalog.
-    pub(crate) async fn plan_of(&self, catalog: Arc<distribkv_shard::members::Catalog>) -> Arc<LazyPlan> {
+    pub(crate) async fn plan_of(&self, catalog: Arc<distribkv_cluster::members::Catalog>) -> Arc<LazyPlan> {
         let recent = self.core.recent_plan.get(catalog, self.store(), self.env().now());
         if recent.is_pending() {
             let shared = Arc::clone(&recent);

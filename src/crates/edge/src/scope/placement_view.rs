@@ -3,12 +3,12 @@
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::placement_move::State;
-use distribkv_env::metrics::Metric;
-use distribkv_shard::members::placement::{
+use distribkv_cluster::members::placement::{
     Announcements, Holder, Move, Obstacle, Plan, Row, Verdict, Verdicts, shard_bytes,
 };
-use distribkv_shard::members::{Catalog, Member, MemberState};
-use distribkv_shard::route::place::system_group;
+use distribkv_cluster::members::{Catalog, Member, MemberState};
+use distribkv_cluster::place::system_group;
+use distribkv_env::metrics::Metric;
 
 use crate::scope::source::NodeView;
 

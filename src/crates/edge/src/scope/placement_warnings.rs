@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::members::MemberState;
-use distribkv_shard::members::placement::{Obstacle, Placement, Plan, Purpose, Verdict, Verdicts};
+use distribkv_cluster::members::MemberState;
+use distribkv_cluster::members::placement::{Obstacle, Placement, Plan, Purpose, Verdict, Verdicts};
 
 use super::placement_view::PlacementView;
 

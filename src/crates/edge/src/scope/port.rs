@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 
+use distribkv_cluster::members::Catalog;
 use distribkv_env::os::net::{BoundSocket, Sharing};
-use distribkv_shard::members::Catalog;
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
 /// `net.core.somaxconn`.

@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use distribkv_base::level::Level;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::{Announcements, Plan};
 use distribkv_env::Instant;
-use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Announcements, Plan};
 
 use crate::keyspace::Store;
 

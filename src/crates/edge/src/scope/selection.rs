@@ -4,8 +4,8 @@
 //! contradicts one of the other two is refused.
 
 use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
+use distribkv_cluster::members::{Catalog, Member, address_of};
 use distribkv_env::Env;
-use distribkv_shard::members::{Catalog, Member, address_of};
 
 use super::Scope;
 use crate::keyspace::Store;

@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_client::wire::v1::ArchiverStatus;
+use distribkv_cluster::members::{Catalog, Keyspace};
 use distribkv_env::metrics::{Problem, Readings};
-use distribkv_shard::members::{Catalog, Keyspace};
 use serde_json::{Value, json};
 
 use super::placement::Placed;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::placement_move::State;
+use distribkv_cluster::members::placement::{Obstacle, Placement, Verdicts};
 use distribkv_env::Env;
 use distribkv_env::metrics::summary::SHARDS_LISTED;
 use distribkv_env::metrics::{Metric, Readings};
-use distribkv_shard::members::placement::{Obstacle, Placement, Verdicts};
 use serde_json::{Value, json};
 
 use crate::keyspace::{Identity, Store};

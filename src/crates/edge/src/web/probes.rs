@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::members::placement::Vote;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Problem, Readings};
-use distribkv_shard::members::placement::Vote;
 use distribkv_shard::route::call::{self, Consistency, FailureKind};
 use distribkv_state::kv::Query;
 use distribkv_state::mvcc::{self, Answer};

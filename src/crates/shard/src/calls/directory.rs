@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
 use distribkv_base::planted::Planted;
+use distribkv_cluster::members::placement::{Announcements, Row};
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 
 use super::placed::PlacedShard;
 use super::term_end::TermEnd;
-use crate::members::placement::{Announcements, Row};
 
 /// The leader of a shard, as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,10 +7,10 @@
 
 use distribkv_base::ids::{NodeId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::members::placement::{LedShard, Row};
 
 use super::directory::ShardLeader;
 use super::term_end::TermEnd;
-use crate::members::placement::{LedShard, Row};
 
 #[derive(Default)]
 pub(super) struct PlacedShard {

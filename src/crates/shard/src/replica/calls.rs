@@ -4,12 +4,13 @@
 
 use distribkv_base::ids::{Revision, Term};
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::members::GroupReport;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
 use distribkv_log::Lane;
 use distribkv_raft::{Role, Standing};
 
 use crate::calls::is_cancellation;
-use crate::members::GroupReport;
 use crate::replica::applying::Applying;
 use crate::replica::lag::Lag;
 use crate::replica::leadership_balance::LeaderConditions;
@@ -18,7 +19,6 @@ use crate::replica::throttle::{Admission, SHARED_BYTES_MAX, Throttle};
 use crate::replica::transfers::Transfers;
 use crate::route::call::{Body, FailureKind};
 use crate::route::parcel::Call;
-use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::service::Service;
 use crate::service::caller::{Caller, Context};

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::members::placement::{Fault, FaultKind, STANDSTILL_TIMEOUTS};
+use distribkv_cluster::members::{Catalog, GroupReport, Votes};
+use distribkv_cluster::place::system_group;
 use distribkv_env::Instant;
 use distribkv_raft::{Peer, QuorumStatus, Raft, ReplicaId, Role, Willingness};
 
-use crate::members::placement::{Fault, FaultKind, STANDSTILL_TIMEOUTS};
-use crate::members::{Catalog, GroupReport, Votes};
-use crate::route::place::system_group;
 use crate::runner_config::Config;
 use crate::turn::Turn;
 

@@ -16,11 +16,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_cluster::members::placement::Links;
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
-use crate::members::placement::Links;
 use crate::runner_config::Config;
 
 const LOG_TARGET: &str = "distribkv::shard::leadership_balance";

@@ -6,12 +6,12 @@
 use bytes::BytesMut;
 use distribkv_base::ids::{Index, Revision, Term};
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Instant;
 use distribkv_raft::ProposeError;
 
 use crate::replica::by_index::ByIndex;
 use crate::route::call::{FailureKind, Request};
-use crate::route::place::GroupKind;
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::demand::entry_of;
 use crate::service::invent_answers;

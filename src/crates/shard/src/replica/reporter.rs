@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Instant;
 use distribkv_raft::{Message, Raft, Role, Standing};
 
@@ -12,7 +13,6 @@ use crate::calls::term_end::Arrivals;
 use crate::replica::lag::Lag;
 use crate::replica::throttle::{INTERVAL, LAG_MAX};
 use crate::route::parcel::{ApplyLag, Parcel};
-use crate::route::place::GroupKind;
 use crate::turn::{Notice, Turn};
 
 /// The last reports of a replica, and the input for the next ones.

@@ -21,10 +21,10 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId};
+use distribkv_cluster::hint::{HintKind, Round};
 use distribkv_env::Instant;
 use distribkv_raft::{Body, Message, Raft, Role};
 
-use crate::route::hint::{HintKind, Round};
 use crate::runner_config::Times;
 
 /// All leaders of a core wake together at multiples of this number of election timeouts.

@@ -4,13 +4,13 @@ use std::fmt;
 
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 use distribkv_log as log;
 use distribkv_raft::{self as raft, Raft};
 use distribkv_state::engine::table::TableError;
 use distribkv_state::machine::GroupState;
 
-use crate::members::Catalog;
 use crate::route::groups::Group;
 use crate::runner_config::Config;
 use crate::storage::files::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};

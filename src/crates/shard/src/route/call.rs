@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
+use distribkv_cluster::members::GroupReport;
 use distribkv_state::kv::{Answer, Command, Query, QueryAnswer, Refusal};
 
-use crate::members::GroupReport;
 use crate::route::etcd;
 use crate::route::log::{LogAnswer, LogRequest};
 

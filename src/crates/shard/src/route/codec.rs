@@ -46,17 +46,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
 use distribkv_base::level::Level;
+use distribkv_cluster::members::{Catalog, GroupReport, Votes};
 use distribkv_raft as raft;
 use distribkv_state::kv;
 use distribkv_state::mvcc::{self, LeaseId};
 
-use crate::members::{Catalog, GroupReport, Votes};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, LeaseTime, Question};
 use crate::route::export::Export;
 pub use crate::route::fields::DecodeError;
+use distribkv_cluster::hint::{Hint, HintKind, Round};
+
 use crate::route::fields::{Reader, put_fields, put_nodes, take_nodes};
-use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::log::{LogAnswer, LogRequest};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,

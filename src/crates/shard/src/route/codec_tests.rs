@@ -5,19 +5,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, Sequence, SessionId, ShardId, Term};
 use distribkv_base::level::Level;
+use distribkv_cluster::hint::{Hint, HintKind, Round};
+use distribkv_cluster::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
+use distribkv_cluster::members::{GroupReport, Votes};
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
 use super::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use super::codec::DecodeError;
-use super::hint::{Hint, HintKind, Round};
 use super::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
     TableName, TablePart,
 };
 use super::sign::{Hearsay, Sign, Version};
-use crate::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
-use crate::members::{GroupReport, Votes};
 
 const ID: CallId = CallId { node: NodeId(3), incarnation: 1 << 40, core: CoreId(7), number: 259 };
 

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use distribkv_base::ids::{LaneId, NodeId, ShardId};
+use distribkv_cluster::members::{Catalog, KeptHistory, KeyspaceGroup};
+use distribkv_cluster::place::{GroupKind, Layout, UnknownGroup};
 use distribkv_log::Holdings;
-
-use crate::members::{Catalog, KeptHistory, KeyspaceGroup};
-use crate::route::place::{GroupKind, Layout, UnknownGroup};
 
 /// A Raft group, and its place on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

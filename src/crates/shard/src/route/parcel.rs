@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
+use distribkv_cluster::hint::Hint;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::Announcement;
 use distribkv_raft::{Body, Entry, Message};
 use distribkv_state::kv::Query;
 use distribkv_state::mvcc::LeaseId;
 
-use crate::members::Catalog;
-use crate::members::placement::Announcement;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 use crate::route::export::Export;
-use crate::route::hint::Hint;
 use crate::route::sign::{Hearsay, Sign};
 use crate::route::wait::WaitMessage;
 

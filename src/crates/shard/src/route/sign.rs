@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use distribkv_base::codec::Sink as _;
 use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_cluster::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
 
-use crate::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
 use crate::route::fields::{DecodeError, Reader, put_nodes, take_nodes};
 
 const FAULT_KINDS: [FaultKind; 4] =

@@ -19,10 +19,10 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::admission::board::{Board, CorePart};
+use distribkv_cluster::members::placement::{Announcement, Health, Links, STANDSTILL_TIMEOUTS, Site};
 use distribkv_env::Instant;
 
-use crate::admission::board::{Board, CorePart};
-use crate::members::placement::{Announcement, Health, Links, STANDSTILL_TIMEOUTS, Site};
 use crate::route::sign::{Hearsay, Sign, Version};
 use crate::runner_config::Config;
 
@@ -294,9 +294,9 @@ impl Announcer {
 #[cfg(test)]
 mod tests {
     use distribkv_base::ids::CoreId;
+    use distribkv_cluster::place::{Layout, Place};
 
     use super::*;
-    use crate::route::place::{Layout, Place};
 
     const NOW: Instant = Instant(0);
     const LATER: Instant = Instant(2_000_000);

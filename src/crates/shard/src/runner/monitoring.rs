@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::members::placement::{Duty, Vote};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KEYSPACES;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
@@ -10,8 +12,6 @@ use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
 use distribkv_env::stages::{Stage, Stages};
 use distribkv_log::Lane;
 
-use crate::members::placement::{Duty, Vote};
-use crate::route::place::GroupKind;
 use crate::runner::core::Core;
 use crate::runner::peers::duties;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};

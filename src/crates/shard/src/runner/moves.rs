@@ -15,10 +15,10 @@
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::Env;
 
 use super::Runner;
-use crate::members::Catalog;
 use crate::route::groups::holdings;
 use crate::runner_config::Config;
 

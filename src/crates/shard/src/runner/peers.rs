@@ -6,19 +6,19 @@ use std::sync::Arc;
 use distribkv_base::ids::{DirectoryId, Instance, NodeId, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_cluster::admission::{
+    Finalization, Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection,
+};
+use distribkv_cluster::hint::{Hint, HintKind};
+use distribkv_cluster::members::placement::{Announcements, Duty};
+use distribkv_cluster::members::{Binding, Catalog, Member};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
 use super::Runner;
 use super::core::{Core, LOG_TARGET};
 use super::event::Event;
-use crate::admission::{
-    Finalization, Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection,
-};
-use crate::members::placement::{Announcements, Duty};
-use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
-use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Parcel, Reply};
 use crate::runner_config::Config;
 

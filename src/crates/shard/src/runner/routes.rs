@@ -10,18 +10,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use distribkv_base::ids::{CoreId, NodeId, ShardId};
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::Announcements;
+use distribkv_cluster::place::system_group;
 use distribkv_env::Instant;
 
 use crate::calls::directory::{Directory, LeaderUpdate};
 use crate::calls::waits::{NewWait, ToLeader, Waits};
 use crate::calls::{Calls, Moment, Sending};
-use crate::members::Catalog;
-use crate::members::placement::Announcements;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::export::{Export, ExportKind};
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
-use crate::route::place::system_group;
 use crate::route::wait::{WaitKind, WaitMessage};
 use crate::runner::event::{Event, MeshItem};
 use crate::runner_config::Config;

@@ -4,18 +4,18 @@
 use distribkv_base::ids::NodeId;
 use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::admission::board::CorePart;
+use distribkv_cluster::hint::{Hint, HintKind};
+use distribkv_cluster::members::placement::LedShard;
+use distribkv_cluster::place::system_group;
 use distribkv_env::{Env, Instant};
 
 use super::announcer::coarse;
 use super::core::{Core, LOG_TARGET};
 use super::event::MeshItem;
 use super::presence::silence_at_absence;
-use crate::admission::board::CorePart;
-use crate::members::placement::LedShard;
 use crate::replica::Replica;
-use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::Parcel;
-use crate::route::place::system_group;
 use crate::route::sign::Sign;
 use crate::runner_config::Config;
 use crate::turn::{Notice, Turn};

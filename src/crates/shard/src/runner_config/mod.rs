@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
+use distribkv_cluster::members::{KeptHistory, Roster};
+use distribkv_cluster::place::{Layout, Place};
 use distribkv_raft as raft;
 use distribkv_state::kv;
-
-use crate::members::{KeptHistory, Roster};
-use crate::route::place::{Layout, Place};
 
 pub(crate) use permits::Permit;
 pub use permits::{NodePermits, Permits};
@@ -235,17 +234,23 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use distribkv_base::ids::ClusterId;
+    use distribkv_cluster::config::Cluster;
+    use distribkv_cluster::members::Catalog;
+
     use super::*;
     use crate::runner_config::Permits;
 
     impl Config {
         /// The defaults for node 1 of a cluster with one shard and one core.
         pub(crate) fn for_tests(nodes: u32) -> Self {
+            let peers = (1..=nodes).map(|id| format!("host:{id}")).collect();
+            let founders = Catalog::founding(ClusterId(1), &Cluster { peers, ..Cluster::default() });
             Self {
                 place: Place { node: NodeId(1), core: CoreId(0) },
                 incarnation: 1,
                 layout: Layout::new(nodes, 1, 1, 1),
-                members: Roster::new(crate::members::tests::founders(nodes).into()),
+                members: Roster::new(founders.into()),
                 times: Times::of(Duration::from_secs(1), Duration::from_millis(100)),
                 limits: Limits::default(),
                 read_mode: raft::ReadMode::ReadIndex,

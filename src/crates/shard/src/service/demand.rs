@@ -2,12 +2,12 @@
 
 use bytes::{Bytes, BytesMut};
 use distribkv_base::ids::{Index, NodeId};
+use distribkv_cluster::place::GroupKind;
 use distribkv_state::mvcc;
 
 use crate::route::call::{Consistency, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, After, PLAIN_ENTRY_BYTES_MAX};
 use crate::route::log::{LogRange, LogRequest};
-use crate::route::place::GroupKind;
 use crate::storage::group::Load;
 
 pub(crate) enum Demand {

@@ -13,6 +13,7 @@ pub(crate) mod streams;
 
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Revision, ShardId};
+use distribkv_cluster::place::{GroupKind, system_group};
 use distribkv_env::Instant;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::metrics::{Metric, Readings, Totals};
@@ -26,7 +27,6 @@ use crate::fair_queue::Cost;
 use crate::route::call::{Body, FailureKind, Request, Witnessed};
 use crate::route::groups::Group;
 use crate::route::parcel::{Call, CallId, LeaseTimes};
-use crate::route::place::{GroupKind, system_group};
 use crate::route::wait::WaitMessage;
 use crate::runner_config::Config;
 use crate::service::caller::{CallResult, Caller, Context};

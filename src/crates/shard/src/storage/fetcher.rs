@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::place::Place;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{TableRef, TableSet};
@@ -23,7 +24,6 @@ use distribkv_raft::SnapshotOffer;
 use distribkv_state::engine::Retired;
 
 use crate::route::parcel::{PART_BYTES_MAX, Parcel, TableAsk, TablePart};
-use crate::route::place::Place;
 use crate::runner_config::Permit;
 use crate::storage::files::group_files::GroupFiles;
 use crate::storage::group_work::Reservation;

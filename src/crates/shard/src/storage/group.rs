@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distribkv_base::ids::{Index, LaneId, ShardId};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
@@ -17,7 +18,6 @@ use distribkv_state::machine::Machine;
 
 use crate::route::call::FailureKind;
 use crate::route::groups::Group;
-use crate::route::place::GroupKind;
 use crate::runner_config::Snapshots;
 use crate::storage::files::cache::SharedCache;
 use crate::storage::files::file::TableReadError;

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use distribkv_base::ids::Index;
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
 use distribkv_raft::{Installed, Peer, Raft, Role};
@@ -18,7 +19,6 @@ use distribkv_state::engine::{Frozen, Merge, Retired};
 use distribkv_state::machine::{GroupState, Machine};
 
 use crate::route::parcel::TableAsk;
-use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::storage::files::cache_fill::{CacheFill, Owner};
 use crate::storage::files::pace::Pace;

@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::table::{Block, BlockHandle};
 
-use crate::route::place::GroupKind;
 use crate::storage::files::SharedTable;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;

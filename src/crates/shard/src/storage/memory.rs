@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use distribkv_base::ids::CoreId;
+use distribkv_cluster::place::{FULL_SHARES, GroupKind};
 use distribkv_env::{Env, Instant};
 use distribkv_state::machine::WINDOW_BYTES_MIN;
 
-use crate::route::place::{FULL_SHARES, GroupKind};
 use crate::runner_config::Config;
 use crate::share::Share;
 use crate::storage::group::AnswerShare;

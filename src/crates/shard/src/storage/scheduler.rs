@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::Role;
 
 use super::log_holds::{NOT_HELD, have_room};
 use super::space::{CheckedSpace, Level};
-use crate::route::place::GroupKind;
 use crate::runner_config::{Config, Snapshots};
 use crate::storage::flush_round::{DueFlush, next_round};
 use crate::storage::flush_schedule::Urgency;

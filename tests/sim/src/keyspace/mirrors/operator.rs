@@ -2,7 +2,7 @@
 
 use distribkv_archive::mirroring::{self, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
-use distribkv_shard::members::{Keyspace, KeyspaceChange, NewGroup};
+use distribkv_cluster::members::{Keyspace, KeyspaceChange, NewGroup};
 use distribkv_state::mvcc::{Stage, Step};
 use futures_lite::future::zip;
 

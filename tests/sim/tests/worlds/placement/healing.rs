@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::PlacementChange;
+use distribkv_cluster::place::system_group;
 use distribkv_env::metrics::Metric;
-use distribkv_shard::members::placement::PlacementChange;
 use distribkv_shard::route::call::Request;
 use distribkv_shard::route::parcel::Parcel;
-use distribkv_shard::route::place::system_group;
 use distribkv_state::kv::{Command, Previous, Write};
 use sim::disk::{Crash, Stall};
 use sim::scenario::{LONG, SHARD, Scenario};

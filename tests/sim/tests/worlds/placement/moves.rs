@@ -1,7 +1,7 @@
 //! The controller moves shards when the members, their zones or the number of replicas change.
 
 use distribkv_base::ids::NodeId;
-use distribkv_shard::members::placement::PlacementChange;
+use distribkv_cluster::members::placement::PlacementChange;
 use sim::scenario::{SHARD, Scenario};
 
 #[test]

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::members::Change;
 use distribkv_env::metrics::Metric;
 use distribkv_raft::{Configuration, ReplicaId};
-use distribkv_shard::members::Change;
 use distribkv_shard::route::call::Request;
 use distribkv_state::kv::{Command, Previous, Write};
 use sim::cluster::Order;

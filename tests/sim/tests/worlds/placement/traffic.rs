@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
-use distribkv_shard::members::placement::{PlacementChange, Replicas};
+use distribkv_cluster::members::placement::{PlacementChange, Replicas};
 use distribkv_shard::route::call::Request;
 use distribkv_state::kv::{Command, Previous, Write};
 use futures_lite::future::{block_on, poll_once};

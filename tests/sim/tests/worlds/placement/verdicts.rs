@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_cluster::members::placement::PlacementChange;
+use distribkv_cluster::members::{Change, ChangeError, MemberState};
 use distribkv_edge::members::MemberError;
 use distribkv_env::metrics::Metric;
 use distribkv_shard::ReplicaStatus;
-use distribkv_shard::members::placement::PlacementChange;
-use distribkv_shard::members::{Change, ChangeError, MemberState};
 use distribkv_shard::route::parcel::Parcel;
 use sim::cluster::Order;
 use sim::disk::{Crash, DiskConfig};

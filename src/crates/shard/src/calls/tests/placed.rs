@@ -1,8 +1,8 @@
 //! Calls to a shard that only the nodes 2 to 4 hold.
 
+use distribkv_cluster::members::placement::{Announcement, Announcements, LedShard, Site};
+
 use super::*;
-use crate::members::placement::{Announcement, Announcements, LedShard, Site};
-use crate::members::tests::founders;
 
 const T: Duration = Duration::from_secs(1);
 
@@ -10,7 +10,7 @@ impl Bench {
     fn remote() -> Self {
         let mut bench = Self::new(Planted::NONE);
         bench.leader(None, 0);
-        let mut row = founders(4).row(SHARD).into_owned();
+        let mut row = Config::for_tests(4).members.get().row(SHARD).into_owned();
         row.wanted.remove(0);
         bench.directory.place([(SHARD, &row)].into_iter(), NodeId(1));
         bench.announce(&[2, 3, 4], 1, false);

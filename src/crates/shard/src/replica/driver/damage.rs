@@ -1,11 +1,11 @@
 //! How a replica finds damage of its state, and starts the repair.
 
 use distribkv_base::ids::Index;
+use distribkv_cluster::members::Catalog;
 use distribkv_env::{Env, Instant};
 use distribkv_raft::{Role, SnapshotOffer};
 
 use super::{LOG_TARGET, Replica};
-use crate::members::Catalog;
 use crate::replica::repair::digests::Mismatch;
 use crate::route::parcel::{DigestReport, Parcel, Rebuild};
 use crate::service::Service;

@@ -3,10 +3,10 @@
 //! Each group may have a window of entries in flight, and needs one entry to apply. With a few groups, these
 //! limits suffice. With many, their sum would exceed the memory of a small node.
 
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
 
 use super::Replica;
-use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::turn::Turn;
 

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_cluster::hint::{Hint, HintKind};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Space;
 use distribkv_raft::{Raft, Role};
 
 use super::Replica;
 use crate::replica::sleep::Transition;
-use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::Parcel;
 use crate::turn::Turn;
 

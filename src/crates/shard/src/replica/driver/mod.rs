@@ -30,6 +30,9 @@ use std::time::Duration;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
+use distribkv_cluster::members::Catalog;
+use distribkv_cluster::members::placement::Links;
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use distribkv_log as log;
@@ -50,8 +53,6 @@ use super::start::{Recovered, ReplicaStart, Unreadable, awaits_catalog, low_word
 use super::throttle::Throttle;
 use crate::counters::RaftCounters;
 use crate::fair_queue::{Account, Cost};
-use crate::members::Catalog;
-use crate::members::placement::Links;
 use crate::replica::applying::AppliedEntry;
 use crate::replica::proposals::Proposals;
 use crate::replica::repair::Repair;
@@ -60,7 +61,6 @@ use crate::replica::repair::leaderless::{Leaderless, Observed};
 use crate::replica::transfers::Transfers;
 use crate::route::groups::Group;
 use crate::route::parcel::{Call, Parcel};
-use crate::route::place::GroupKind;
 use crate::route::wait::WaitMessage;
 use crate::runner_config::Config;
 use crate::service::Service;

@@ -1,12 +1,12 @@
 //! The replica of a shard that not all nodes hold: its announcement, and its departure.
 
 use distribkv_base::ids::ShardId;
+use distribkv_cluster::members::placement::{Fault, LedShard};
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::Env;
 
 use super::Replica;
 use crate::calls::directory::{LeaderUpdate, ShardLeader};
-use crate::members::placement::{Fault, LedShard};
-use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::turn::{Notice, Turn};
 

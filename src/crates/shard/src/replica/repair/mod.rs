@@ -38,11 +38,11 @@ pub(crate) mod leaderless;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_cluster::members::Catalog;
 use distribkv_env::{Env, Instant};
 use distribkv_log as log;
 use distribkv_raft::{Raft, SnapshotOffer, Standing};
 
-use crate::members::Catalog;
 use crate::status::Damages;
 use crate::storage::shared::StateDamage;
 use crate::turn::end::RunEnd;

@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use distribkv_base::ids::Index;
+use distribkv_cluster::hint::{Hint, HintKind};
 use distribkv_env::Instant;
 use distribkv_raft::Role;
 
-use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::Parcel;
 use crate::service::caller::Context;
 

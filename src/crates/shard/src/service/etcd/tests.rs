@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distribkv_cluster::place::GroupKind;
 use distribkv_env::ring::RingEnv;
 use distribkv_state::mvcc::{KeyRange, LeaseId, Put, Query, Range};
 
@@ -11,7 +12,6 @@ use crate::route::call;
 use crate::route::etcd::{Body, LeaseTime};
 use crate::route::groups::Group;
 use crate::route::parcel::{CallId, Parcel};
-use crate::route::place::GroupKind;
 use crate::service::streams::Streams;
 use crate::storage::files::cache::{BlockCache, Pinned, SharedCache};
 use crate::storage::group::Blocks;

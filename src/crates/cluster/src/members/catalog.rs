@@ -288,7 +288,7 @@ impl Catalog {
     }
 
     /// The data directories that have been part of this cluster, as far as it remembers them.
-    pub(crate) fn named_directories(&self) -> impl Iterator<Item = DirectoryId> {
+    pub fn named_directories(&self) -> impl Iterator<Item = DirectoryId> {
         let bound = self.members.iter().filter_map(|member| Some(member.binding?.directory));
         bound.chain(self.founder_directories.iter().copied()).map(DirectoryId)
     }
@@ -377,7 +377,7 @@ impl Catalog {
     }
 
     /// Whether the cluster has two voters, and has never had other members.
-    pub(crate) fn is_founding_pair(&self) -> bool {
+    pub fn is_founding_pair(&self) -> bool {
         self.founding.peers.len() == 2
             && self.next_id == 3
             && self.voters().count() == 2

@@ -2,7 +2,7 @@
 //! version without them.
 //!
 //! The first node is finalized by a record in the system group. The state then travels ahead of the data:
-//! a finalized node sends [`HintKind::Finalized`](crate::route::hint::HintKind::Finalized) before any further
+//! a finalized node sends [`HintKind::Finalized`](crate::hint::HintKind::Finalized) before any further
 //! parcel of each link, and the receiver reads on only when it has that level too. That also covers a node
 //! that was down, that joins, or that recovers.
 //!

@@ -40,10 +40,10 @@ pub struct Invitation {
 #[derive(Clone, Debug, Default)]
 pub struct RecordedStarts {
     starts: Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>,
-    pub(crate) directories: KnownDirectories,
+    pub directories: KnownDirectories,
     instance: NodeInstance,
     finalization: Finalization,
-    pub(crate) board: Board,
+    pub board: Board,
 }
 
 impl RecordedStarts {
@@ -58,7 +58,7 @@ impl RecordedStarts {
     }
 
     /// Whether a node is known to be of this cluster, by its instance or else by its directory.
-    pub(crate) fn is_peer(&self, node: Introduction) -> bool {
+    pub fn is_peer(&self, node: Introduction) -> bool {
         match (self.instance.state().known(), node.state.known()) {
             (Some(ours), Some(theirs)) => ours.id == theirs.id,
             _ => self.directories.contains(node.directory),
@@ -66,12 +66,12 @@ impl RecordedStarts {
     }
 
     /// The data directory with which a node was last admitted.
-    pub(crate) fn directory_of(&self, node: NodeId) -> Option<Binding> {
+    pub fn directory_of(&self, node: NodeId) -> Option<Binding> {
         self.starts.lock().unwrap_or_else(PoisonError::into_inner).get(&node.0).map(|(of, _)| *of)
     }
 
     /// The refusal of a hello that does not descend from the recorded start of its directory.
-    pub(crate) fn check_descent(&self, hello: &Hello) -> Option<Rejection> {
+    pub fn check_descent(&self, hello: &Hello) -> Option<Rejection> {
         let (of, start) = *self.starts.lock().unwrap_or_else(PoisonError::into_inner).get(&hello.node.0)?;
         descent::check(Some(PeerStart { of: of.into(), start }), hello)
     }

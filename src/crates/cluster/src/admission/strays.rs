@@ -26,7 +26,7 @@ use crate::members::Catalog;
 
 /// The directories in the identity of a node, for all its cores. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KnownDirectories(Arc<Mutex<Known>>);
+pub struct KnownDirectories(Arc<Mutex<Known>>);
 
 /// The default recognizes nothing, for a core that serves before admission runs.
 #[derive(Debug, Default)]
@@ -44,12 +44,12 @@ impl KnownDirectories {
         };
     }
 
-    pub(crate) fn contains(&self, directory: DirectoryId) -> bool {
+    pub fn contains(&self, directory: DirectoryId) -> bool {
         self.lock().directories.contains(&directory)
     }
 
     /// Whether a node may take a catalog for that of its own cluster.
-    pub(crate) fn recognizes(&self, catalog: &Catalog) -> bool {
+    pub fn recognizes(&self, catalog: &Catalog) -> bool {
         let known = self.lock();
         known.is_new || catalog.named_directories().any(|named| known.directories.contains(&named))
     }

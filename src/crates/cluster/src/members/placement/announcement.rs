@@ -86,7 +86,7 @@ impl Announcement {
     }
 
     /// The approximate size of its lists.
-    pub(crate) fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         size_of_val(&self.leads[..]) + self.health.as_ref().map_or(0, |it| size_of_val(&it.faults[..]))
     }
 }
@@ -107,7 +107,7 @@ pub struct LedShard {
 pub struct Site {
     /// Empty: the member is a zone of its own.
     pub zone: String,
-    /// With `is_spread`, this decides the lane of each shard: see [`Layout`](crate::route::place::Layout).
+    /// With `is_spread`, this decides the lane of each shard: see [`Layout`](crate::place::Layout).
     pub lanes: u32,
     pub is_spread: bool,
 }

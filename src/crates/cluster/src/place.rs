@@ -204,7 +204,8 @@ impl Layout {
     }
 
     /// The lanes below this number are not on demand. They include those of the shards and of `etcd`.
-    pub(crate) fn full_lanes(&self) -> u32 {
+    #[doc(hidden)]
+    pub fn full_lanes(&self) -> u32 {
         FULL_SHARES.max(self.shards + 1)
     }
 

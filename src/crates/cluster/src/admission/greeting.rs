@@ -28,7 +28,7 @@ impl Greeting {
     }
 
     /// The reason for the node `own` with this catalog to refuse a hello without asking admission.
-    pub(crate) fn check(
+    pub fn check(
         greeting: Option<&Self>,
         hello: &Hello,
         own: NodeId,

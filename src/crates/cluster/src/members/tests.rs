@@ -10,7 +10,7 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::config::Cluster;
 
-pub(crate) fn founders(nodes: u32) -> Catalog {
+pub(super) fn founders(nodes: u32) -> Catalog {
     let peers = (1..=nodes).map(|id| format!("host:{id}")).collect();
     Catalog::founding(ClusterId(1), &Cluster { peers, ..Cluster::default() })
 }

@@ -14,7 +14,7 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::config;
 use crate::members::{Add, Catalog, Change, ChangeError, GroupReport, Start};
-use crate::route::place::Layout;
+use crate::place::Layout;
 
 const LANES: u32 = 4;
 const THREE: PlacementChange = PlacementChange::to(Replicas::Three);

@@ -52,7 +52,7 @@
 //! Admission runs on core 0, which owns and scrubs the node's identity. The other cores send it their hellos
 //! over the mesh.
 
-pub(crate) mod board;
+pub mod board;
 pub mod descent;
 mod finalization;
 mod greeting;

@@ -16,7 +16,7 @@ use super::announcement::{Announcements, shard_bytes};
 use super::rows::Placement;
 use super::verdicts::Verdicts;
 use crate::members::catalog::{Catalog, Member};
-use crate::route::place::Layout;
+use crate::place::Layout;
 
 /// One change of the wanted holders of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]

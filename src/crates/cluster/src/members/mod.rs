@@ -43,7 +43,7 @@ mod keyspaces;
 pub mod placement;
 mod restored;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -84,12 +84,12 @@ impl Roster {
         Arc::clone(&self.0.borrow().catalog)
     }
 
-    pub(crate) fn set(&self, catalog: Arc<Catalog>) {
+    pub fn set(&self, catalog: Arc<Catalog>) {
         self.0.replace(Adopted { catalog, held_shards: None });
     }
 
     /// How many of the native shards the node of this core holds.
-    pub(crate) fn held_shards(&self, own: NodeId, shards: u32) -> u32 {
+    pub fn held_shards(&self, own: NodeId, shards: u32) -> u32 {
         let Adopted { catalog, held_shards } = &mut *self.0.borrow_mut();
         *held_shards
             .get_or_insert_with(|| (0..shards).filter(|it| catalog.holds(ShardId(*it), own)).count() as u32)
