@@ -65,6 +65,7 @@
 //!
 //! ```text
 //! distribkv  bin: the programs · host: a node with its cores and links · inspect · tune
+//! kvctl      the commands of kvctl
 //! archive    snapshots and events in S3 or a directory: formats, store, archiver, sources of restores
 //! edge       connections, HTTP/2, gRPC, both APIs, watches, access checks, HTTP/1.1
 //! shard      runner · replica · service · storage · calls · route

@@ -131,7 +131,7 @@ const EDGE_LAYERS: &[&[&str]] = &[
     &["limits"],
 ];
 
-/// The layers of kvctl below its `main.rs`, from the top.
+/// The layers of kvctl below its `lib.rs`, from the top.
 const KVCTL_LAYERS: &[&[&str]] = &[&["cli", "etcdctl", "selection"], &["commands"], &["shared"]];
 
 /// The files that only re-export the layers.
@@ -256,8 +256,8 @@ use crate::commands::Command;
 use crate::cli::C;
 use crate::run;
 ";
-    let found = |file| lines_found(&format!("src/bin/kvctl/{file}.rs"), text, layer_violations);
-    assert_eq!(found("main"), [0; 0]);
+    let found = |file| lines_found(&format!("src/crates/kvctl/src/{file}.rs"), text, layer_violations);
+    assert_eq!(found("lib"), [0; 0]);
     assert_eq!(found("selection"), [4, 5]);
     assert_eq!(found("commands/mod"), [4, 5]);
     assert_eq!(found("commands/put/x"), [3, 4, 5]);

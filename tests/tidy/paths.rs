@@ -2,18 +2,17 @@
 
 use crate::source::Source;
 
-/// The path of a module or an item. It starts with the crate: a folder in `src/crates`, `distribkv` or
-/// `kvctl`.
+/// The path of a module or an item. It starts with the crate: a folder in `src/crates`, or `distribkv`.
 pub type Module<'a> = Vec<&'a str>;
 
-/// The module of a file of a library or of kvctl. `None` for other programs, tests and build scripts.
+/// The module of a file of a library. `None` for programs, tests and build scripts.
 pub fn module_of(source: &Source) -> Option<Module<'_>> {
     let (name, file) = match source.path.strip_prefix("src/crates/") {
         Some(path) => path.split_once("/src/")?,
-        None if source.path.starts_with("src/bin/") => ("kvctl", source.path.strip_prefix("src/bin/kvctl/")?),
+        None if source.path.starts_with("src/bin/") => return None,
         None => ("distribkv", source.path.strip_prefix("src/")?),
     };
-    let parts = file.strip_suffix(".rs")?.split('/').filter(|part| !["mod", "lib", "main"].contains(part));
+    let parts = file.strip_suffix(".rs")?.split('/').filter(|part| !["mod", "lib"].contains(part));
     Some([name].into_iter().chain(parts).collect())
 }
 

@@ -52,8 +52,14 @@ const IMPURE_WORDS: [&str; 4] = ["HashMap", "HashSet", "async", "await"];
 const CLOCKS: [&str; 3] = ["Instant::now", "SystemTime", "std::time::Instant"];
 /// The only places that may read a clock: the implementation of `Env`, and code that never runs in the
 /// simulator.
-const CLOCK_PLACES: [&str; 5] =
-    ["src/crates/env/", "src/crates/archive/", "src/crates/client/", "src/bin/", "loadgen/"];
+const CLOCK_PLACES: [&str; 6] = [
+    "src/crates/env/",
+    "src/crates/archive/",
+    "src/crates/client/",
+    "src/crates/kvctl/",
+    "src/bin/",
+    "loadgen/",
+];
 /// The items of glommio that `env` may use, and in which files. Its timers, sockets and files would wait
 /// forever, and so would a task that the driver does not count.
 const GLOMMIO_USES: [(&str, &str); 4] = [

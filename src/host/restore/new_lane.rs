@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
+pub use distribkv_archive::source::AHEAD;
 use distribkv_base::ids::{ClusterId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
@@ -27,8 +28,6 @@ use crate::host::open::{first_segment_bytes, fresh_identity, fresh_layout, lane_
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
 pub const ATTEMPTS_MAX: u64 = 64;
-/// The distance of new indexes and revisions from those of the source: 12 days at a million a second.
-pub const AHEAD: u64 = 1 << 40;
 /// The distance of new terms from those of the source.
 pub const TERMS_AHEAD: u64 = 1 << 20;
 

@@ -23,7 +23,7 @@ struct Request {
 
 /// Generates the completions or the man pages and exits, if the command line requests them. The exit code is
 /// 1 if they cannot be written, and 2 for an invalid request.
-pub fn generate_if_requested(program: &'static str, parser: fn() -> Command) {
+pub fn generate_if_requested(program: &'static str, parser: impl FnOnce() -> Command) {
     let first = env::args_os().nth(1).unwrap_or_default();
     if !is_request(&first.to_string_lossy()) {
         return;

@@ -53,6 +53,9 @@ use input::Input;
 pub use joined_file::JoinedFile;
 use keys::Snapshot;
 
+/// The distance of restored indexes and revisions from the source's: 12 days at a million a second.
+pub const AHEAD: u64 = 1 << 40;
+
 pub struct Options {
     pub key: Option<Key>,
     /// Whether a snapshot of etcd may lack its SHA-256.

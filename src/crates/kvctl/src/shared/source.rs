@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use distribkv::host::restore::AHEAD;
+use distribkv_archive::source::AHEAD;
 use distribkv_base::ids::Revision;
 use distribkv_base::input::{address, password, path};
 use distribkv_client::keyspace::KeyRange;

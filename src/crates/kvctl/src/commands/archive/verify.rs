@@ -6,7 +6,6 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use distribkv::host::restore::{self, BackupFile, RestoreError};
 use distribkv_archive::ambiguity::selected_object;
 use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
 use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
@@ -22,7 +21,8 @@ use distribkv_archive::point::Target;
 use distribkv_archive::progress::Progress;
 use distribkv_archive::replay::Replay;
 use distribkv_archive::retention::Retentions;
-use distribkv_archive::source::spool;
+use distribkv_archive::source::backup::Backup;
+use distribkv_archive::source::{BackupFault, BackupFile, spool};
 use distribkv_archive::store::{Store, is_url};
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
@@ -390,8 +390,8 @@ impl Verifier {
             return Err(unread(std::io::Error::other("it is a part of an archive: name the whole archive")));
         }
         if !is_snapshot(&start) {
-            return match restore::verify(&Observed { file, length, progress: start_progress() }) {
-                Ok(backup) => {
+            return match Backup::verify(&Observed { file, length, progress: start_progress() }, &mut |_| {}) {
+                Ok(Backup { summary: backup, .. }) => {
                     self.newest_backup = self.newest_backup.max(Some(Time(backup.header.made_ms)));
                     self.report(
                         "ok",
@@ -402,7 +402,7 @@ impl Verifier {
                         ),
                     )
                 }
-                Err(RestoreError::Read(error)) => Err(unread(error)),
+                Err(BackupFault::Read(error)) => Err(unread(error)),
                 Err(error) => self.report("damaged", url, error),
             };
         }

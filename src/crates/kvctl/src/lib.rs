@@ -1,4 +1,4 @@
-//! kvctl: the command-line client of distribKV. This file runs a command, and sets the exit status.
+//! The code of kvctl, the command-line client. This file runs a command, and sets the exit status.
 //!
 //! Imports point down, from this folder to [`commands`] to [`shared`]. A new command is a module in
 //! [`commands`], and names its keyspaces in [`selection`].
@@ -32,9 +32,12 @@ use shared::values::{KEYSPACE_VARIABLE, KeyspaceName};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
-fn main() -> ExitCode {
-    distribkv_help::generate_if_requested("kvctl", cli::parser);
-    let args = cli::parser().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches));
+/// Runs the command of this process. `version` is the text of `--version`, which changes with each commit.
+#[must_use]
+pub fn main(version: &'static str) -> ExitCode {
+    let parser = || cli::parser().long_version(version);
+    distribkv_help::generate_if_requested("kvctl", parser);
+    let args = parser().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches));
     let args = args.unwrap_or_else(|error| etcdctl::with_advice(error).exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -43,7 +46,7 @@ fn main() -> ExitCode {
             return ExitCode::from(UNAVAILABLE);
         }
     };
-    let result = runtime.block_on(run(args));
+    let result = runtime.block_on(run(args, version));
     // A pending name lookup would delay the exit until its resolver answers or times out.
     runtime.shutdown_background();
     match result {
@@ -57,7 +60,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(Args { global, command }: Args) -> Result<(), Failure> {
+async fn run(Args { global, command }: Args, version: &'static str) -> Result<(), Failure> {
     let command = etcdctl::translate(command)?;
     let selected = selection::select(&command, global.keyspace.clone(), std::env::var_os(KEYSPACE_VARIABLE))?;
     let only = selected.as_ref().map(KeyspaceName::name);
@@ -71,7 +74,9 @@ async fn run(Args { global, command }: Args) -> Result<(), Failure> {
         }
         Command::Version => {
             let json = json!({"version": env!("CARGO_PKG_VERSION")});
-            return global.output.print(|| cli::parser().render_long_version(), || json);
+            return global
+                .output
+                .print(|| cli::parser().long_version(version).render_long_version(), || json);
         }
         Command::Keyspace(KeyspaceCommand::Backup { name, .. }) => KeyspaceName::Created(name.clone()),
         _ => selected.unwrap_or(KeyspaceName::Native),

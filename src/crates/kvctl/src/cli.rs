@@ -54,7 +54,6 @@ Examples:
 /// The command-line client of distribKV
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, after_help = AFTER_HELP, max_term_width = 110)]
-#[command(long_version = distribkv_version::with_commit!())]
 pub struct Args {
     #[command(flatten)]
     pub global: GlobalArgs,
