@@ -14,7 +14,7 @@ use distribkv_raft::{Configuration, Member, ReplicaId, Stamp};
 
 use super::announcement::{Announcements, Site};
 use super::leaders;
-use super::model::{Model, each};
+use super::model::Model;
 use super::rows::{Holder, Placement, Replicas, Row};
 use crate::config::Cluster;
 use crate::members::catalog::Catalog;
@@ -94,8 +94,8 @@ fn even_out(catalog: &Catalog, placement: &mut Placement) -> Model {
     model.even_out(usize::MAX);
     for (at, (row, holders)) in placement.rows.iter_mut().zip(&model.rows).enumerate() {
         let holder = |node: usize| Holder { node: model.nodes[node].id, since: 0, arrives_in: None };
-        row.wanted = each(*holders).map(holder).collect();
-        row.wanted.rotate_left(at % holders.count_ones() as usize);
+        row.wanted = holders.iter().map(holder).collect();
+        row.wanted.rotate_left(at % holders.len() as usize);
     }
     model
 }

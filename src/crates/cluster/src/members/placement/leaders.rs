@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use distribkv_base::ids::NodeId;
 
-use super::model::{Model, each};
+use super::member_set::MemberSet;
+use super::model::Model;
 use super::rows::Row;
 
 struct Leaders<'a> {
@@ -46,8 +47,9 @@ impl Leaders<'_> {
                 let step_to = |to: usize| Some((*previous.get(&to)?, to));
                 return Some(std::iter::successors(step_to(node), |(from, _)| step_to(*from)).collect());
             }
-            let holders = self.led[node].iter().fold(0, |set, shard| set | self.model.rows[*shard]);
-            for next in each(holders & self.model.eligible) {
+            let holders: MemberSet =
+                self.led[node].iter().flat_map(|it| self.model.rows[*it].iter()).collect();
+            for next in (holders & self.model.eligible).iter() {
                 if next != start && !previous.contains_key(&next) {
                     previous.insert(next, node);
                     queue.push_back(next);
@@ -60,7 +62,7 @@ impl Leaders<'_> {
     /// Passes on the leadership that evens out the lanes of both nodes best. Returns its shard.
     fn pass(&mut self, from: usize, to: usize) -> usize {
         let in_lane = |node: usize, shard: usize| self.in_lane[node][self.model.nodes[node].lanes[shard]];
-        let common = self.led[from].iter().copied().filter(|shard| self.model.rows[*shard] >> to & 1 == 1);
+        let common = self.led[from].iter().copied().filter(|shard| self.model.rows[*shard].contains(to));
         let shard = common.min_by_key(|it| in_lane(to, *it) - in_lane(from, *it)).expect("a chain's step");
         self.led[from].retain(|other| *other != shard);
         self.in_lane[from][self.model.nodes[from].lanes[shard]] -= 1;

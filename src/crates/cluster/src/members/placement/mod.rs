@@ -37,6 +37,7 @@ mod healing;
 mod first_rows;
 mod leaders;
 mod links;
+mod member_set;
 mod model;
 mod moves;
 mod plan;

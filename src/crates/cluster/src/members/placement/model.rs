@@ -13,6 +13,7 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::announcement::{Announcements, shard_bytes};
+use super::member_set::MemberSet;
 use super::rows::Placement;
 use super::verdicts::Verdicts;
 use crate::members::catalog::{Catalog, Member};
@@ -52,26 +53,42 @@ impl Purpose {
     }
 }
 
-/// A set of members: one bit for each position in the catalog. A plan for 1,024 shards compares millions.
-pub(super) type Set = u64;
-
-/// The positions in a set.
-pub(super) fn each(set: Set) -> impl Iterator<Item = usize> + Clone {
-    let rests = std::iter::successors(Some(set), |rest| Some(rest & rest.wrapping_sub(1)));
-    rests.take_while(|rest| *rest != 0).map(|rest| rest.trailing_zeros() as usize)
+/// How well a member suits as the successor of a holder. The lowest is best, and earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SuccessorRank {
+    is_absent: bool,
+    is_cut_off: bool,
+    lacks_room: bool,
+    holders_in_zone: u32,
+    cut_links: u32,
+    cost: Cost,
 }
 
-fn has(set: Set, node: usize) -> bool {
-    set >> node & 1 == 1
+/// Orders the members for a row: the lowest should get it, and the highest should lose it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    is_absent: bool,
+    replicas: i32,
+    replicas_in_lane: i32,
+}
+
+/// How well a shard suits a move that balances two members. The lowest is best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BalanceRank {
+    has_cut_link: bool,
+    lacks_room: bool,
+    lane_difference: i32,
+    /// A shard with loaded holders has not moved yet, so the moves can run side by side.
+    load_of_holders: Reverse<i32>,
 }
 
 #[derive(Clone)]
 pub(super) struct Node {
     pub(super) id: NodeId,
     /// The members in its zone, including itself.
-    zone: Set,
+    zone: MemberSet,
     /// The members to which its link is cut.
-    cut: Set,
+    cut: MemberSet,
     /// The lane of each shard, as an index of `in_lane`.
     pub(super) lanes: Vec<usize>,
     /// The number of its replicas, and that in each lane.
@@ -85,20 +102,20 @@ pub(super) struct Node {
 pub(super) struct Model {
     pub(super) nodes: Vec<Node>,
     /// The wanted holders of each shard, and then the voters of the shared groups.
-    pub(super) rows: Vec<Set>,
+    pub(super) rows: Vec<MemberSet>,
     /// The members that may hold shards.
-    pub(super) eligible: Set,
+    pub(super) eligible: MemberSet,
     /// The members that are present, have room, and have not stalled.
-    available: Set,
-    dead: Set,
+    available: MemberSet,
+    dead: MemberSet,
     /// The failed holders of each row.
-    failed: Vec<Set>,
+    failed: Vec<MemberSet>,
     /// The members that have lost replicas, and still do not work. They take no part in balancing.
-    broken: Set,
+    broken: MemberSet,
     /// The size of each row; 0 if it is unknown.
     bytes: Vec<u64>,
     /// The leaving members whose successors still catch up.
-    replaced: Set,
+    replaced: MemberSet,
     replicas: u32,
     /// Every eligible member holds every shard, whatever its zone.
     is_all: bool,
@@ -111,8 +128,8 @@ impl Model {
         announced: &Announcements,
         planted: Planted,
     ) -> Self {
-        let set_of = |test: &dyn Fn(&Member) -> bool| -> Set {
-            catalog.members.iter().enumerate().map(|(at, member)| Set::from(test(member)) << at).sum()
+        let set_of = |test: &dyn Fn(&Member) -> bool| -> MemberSet {
+            (0..catalog.members.len()).filter(|at| test(&catalog.members[*at])).collect()
         };
         let zone_of = |member: &Member| {
             if planted.is(PlantedBug::ZoneIgnored) {
@@ -140,17 +157,17 @@ impl Model {
             }
         };
         let dead = set_of(&|it| placement.is_dead(it.id));
-        let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some()) & !dead;
+        let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some()) - dead;
         let broken = set_of(&|it| placement.is_on_trial(it.id) && !verdicts.is_working(it.id));
         let sizes = shard_bytes(announced);
         let mut model = Self {
             nodes: catalog.members.iter().map(node).collect(),
-            rows: vec![0; placement.rows.len()],
+            rows: vec![MemberSet::default(); placement.rows.len()],
             eligible,
             is_all: placement.replicas.count().is_none(),
             available: set_of(&|it| {
                 room_of(it) > 0 && !placement.has_stalled(it.id) && verdicts.of_member(it.id).is_none()
-            }) & !broken,
+            }) - broken,
             dead,
             failed: placement
                 .rows()
@@ -158,8 +175,8 @@ impl Model {
                 .collect(),
             broken,
             bytes: placement.rows().map(|(it, _)| sizes.get(&it).copied().unwrap_or(0)).collect(),
-            replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()) & !dead,
-            replicas: placement.replicas.count().map_or(eligible.count_ones().max(1), |count| count as u32),
+            replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()) - dead,
+            replicas: placement.replicas.count().map_or(eligible.len().max(1), |count| count as u32),
         };
         for (at, row) in placement.rows.iter().enumerate() {
             model.set(at, set_of(&|member| row.wants(member.id)));
@@ -179,7 +196,8 @@ impl Model {
             self.drain(row, self.dead | self.failed[row], Purpose::Heal, &mut moves);
         }
         for row in 0..self.rows.len() {
-            self.drain(row, !(self.eligible | self.dead | self.failed[row]), Purpose::Drain, &mut moves);
+            let leaving = self.rows[row] - self.eligible - self.dead - self.failed[row];
+            self.drain(row, leaving, Purpose::Drain, &mut moves);
         }
         for row in 0..self.rows.len() {
             moves.extend(self.resize(row));
@@ -188,7 +206,7 @@ impl Model {
             moves.extend(std::iter::from_fn(|| self.spread(row)));
         }
         // The moves that wait for an absent member come last, so that they delay no others.
-        for among in [self.eligible & self.available, self.eligible & !self.broken] {
+        for among in [self.eligible & self.available, self.eligible - self.broken] {
             moves.extend(std::iter::from_fn(|| self.balance(among)).take(balancing_max));
         }
         moves
@@ -196,38 +214,41 @@ impl Model {
 
     /// The pairs of holders that share a zone, in the best row that the eligible members allow.
     pub(super) fn fewest_pairs(&self) -> u32 {
-        let (mut holders, mut pairs) = (0, 0);
+        let (mut holders, mut pairs) = (MemberSet::default(), 0);
         for _ in 0..self.replicas {
-            if let Some(node) = each(self.eligible & !holders).min_by_key(|it| self.neighbours(holders, *it))
+            if let Some(node) =
+                (self.eligible - holders).iter().min_by_key(|it| self.neighbours(holders, *it))
             {
                 pairs += self.neighbours(holders, node);
-                holders |= 1 << node;
+                holders = holders.with(node);
             }
         }
         pairs
     }
 
     /// The number of other holders in the zone of a node.
-    pub(super) fn neighbours(&self, holders: Set, node: usize) -> u32 {
-        (holders & self.nodes[node].zone & !(1 << node)).count_ones()
+    pub(super) fn neighbours(&self, holders: MemberSet, node: usize) -> u32 {
+        (holders & self.nodes[node].zone).without(node).len()
     }
 
     /// The members whose replicas the others could not take over, the largest first. It is empty if every
     /// member holds every shard.
     pub(super) fn irreplaceable(&self) -> Vec<NodeId> {
-        let held = |node| (0..self.shards()).filter(move |row| has(self.rows[*row], node));
+        let held = |node| (0..self.shards()).filter(move |row| self.rows[*row].contains(node));
         let is_replaceable = |from: usize| {
-            let mut later = Self { eligible: self.eligible & !(1 << from), replaced: 0, ..self.clone() };
+            let eligible = self.eligible.without(from);
+            let mut later = Self { eligible, replaced: MemberSet::default(), ..self.clone() };
             for row in held(from) {
                 let Some(to) = later.successor(row, from).filter(|to| later.fits(row, *to)) else {
                     return false;
                 };
-                later.make(row, later.rows[row] & !(1 << from) | 1 << to, Purpose::Heal);
+                later.make(row, later.rows[row].without(from).with(to), Purpose::Heal);
             }
             true
         };
-        let has_spares = self.eligible.count_ones() > self.replicas;
-        let mut nodes: Vec<_> = each(self.eligible).filter(|it| has_spares && !is_replaceable(*it)).collect();
+        let has_spares = self.eligible.len() > self.replicas;
+        let mut nodes: Vec<_> =
+            self.eligible.iter().filter(|it| has_spares && !is_replaceable(*it)).collect();
         nodes.sort_by_key(|it| Reverse(held(*it).map(|row| self.bytes[row]).fold(0, u64::saturating_add)));
         nodes.into_iter().map(|it| self.nodes[it].id).collect()
     }
@@ -240,53 +261,58 @@ impl Model {
     ) -> Option<(ShardId, NodeId)> {
         let from = self.nodes.iter().position(|it| it.id == node)?;
         for row in 0..self.shards() {
-            let Some(to) = has(self.rows[row], from).then(|| self.successor(row, from)).flatten() else {
+            let Some(to) = self.rows[row].contains(from).then(|| self.successor(row, from)).flatten() else {
                 continue;
             };
             if !self.fits(row, to) && announced.contains_key(&self.nodes[to].id) {
                 return Some((ShardId(row as u32), self.nodes[to].id));
             }
-            self.make(row, self.rows[row] & !(1 << from) | 1 << to, Purpose::Drain);
+            self.make(row, self.rows[row].without(from).with(to), Purpose::Drain);
         }
         None
     }
 
     /// Whether a holder that stays could lead a row, and copy it to a node.
-    fn is_reached(&self, row: usize, rest: Set, node: usize) -> bool {
-        rest & !self.dead & !self.failed[row] & !self.nodes[node].cut != 0
+    fn is_reached(&self, row: usize, rest: MemberSet, node: usize) -> bool {
+        !(rest - self.dead - self.failed[row] - self.nodes[node].cut).is_empty()
     }
 
     /// The best member for the replica of one that leaves the row.
     fn successor(&self, row: usize, from: usize) -> Option<usize> {
-        let rest = self.rows[row] & !(1 << from);
+        let rest = self.rows[row].without(from);
         let may_take = |to: &usize| match self.is_all {
-            _ if has(self.failed[row], *to) => false,
-            true => !has(rest, *to),
+            _ if self.failed[row].contains(*to) => false,
+            true => !rest.contains(*to),
             false => {
-                (has(self.failed[row], from) || !has(self.replaced, from)) && self.may_pass(row, from, *to)
+                (self.failed[row].contains(from) || !self.replaced.contains(from))
+                    && self.may_pass(row, from, *to)
             }
         };
-        let lacks =
-            |to: usize| (!has(self.available, to), !self.is_reached(row, rest, to), !self.fits(row, to));
-        let cuts = |to: usize| (rest & self.nodes[to].cut).count_ones();
-        let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), cuts(*to), self.cost(row, *to));
-        each(self.eligible).filter(may_take).min_by_key(order)
+        let rank = |&to: &usize| SuccessorRank {
+            is_absent: !self.available.contains(to),
+            is_cut_off: !self.is_reached(row, rest, to),
+            lacks_room: !self.fits(row, to),
+            holders_in_zone: self.neighbours(rest, to),
+            cut_links: (rest & self.nodes[to].cut).len(),
+            cost: self.cost(row, to),
+        };
+        self.eligible.iter().filter(may_take).min_by_key(rank)
     }
 
     fn fits(&self, row: usize, node: usize) -> bool {
         self.nodes[node].room_bytes > self.bytes[row]
     }
 
-    fn drain(&mut self, row: usize, leaving: Set, purpose: Purpose, moves: &mut Vec<Move>) {
-        let mut leaving: Vec<_> = each(self.rows[row] & leaving).collect();
+    fn drain(&mut self, row: usize, leaving: MemberSet, purpose: Purpose, moves: &mut Vec<Move>) {
+        let mut leaving: Vec<_> = (self.rows[row] & leaving).iter().collect();
         // A blocked move delays the later ones of its row.
-        let is_fit = |to| has(self.available, to) && self.fits(row, to);
+        let is_fit = |to| self.available.contains(to) && self.fits(row, to);
         leaving.sort_by_key(|from| !self.successor(row, *from).is_some_and(is_fit));
         for from in leaving {
-            let rest = self.rows[row] & !(1 << from);
+            let rest = self.rows[row].without(from);
             match self.successor(row, from) {
-                Some(to) => moves.push(self.make(row, rest | 1 << to, purpose)),
-                None if rest.count_ones() >= self.replicas => {}
+                Some(to) => moves.push(self.make(row, rest.with(to), purpose)),
+                None if rest.len() >= self.replicas => {}
                 None => moves.push(self.describe(row, rest, purpose)),
             }
         }
@@ -296,66 +322,69 @@ impl Model {
     fn resize(&mut self, row: usize) -> Option<Move> {
         let mut holders = self.rows[row];
         let order = |holders, it| {
-            (!has(self.eligible & !self.failed[row], it), self.neighbours(holders, it), self.cost(row, it))
+            (
+                !(self.eligible - self.failed[row]).contains(it),
+                self.neighbours(holders, it),
+                self.cost(row, it),
+            )
         };
-        while holders.count_ones() > self.replicas {
-            holders &= !(1 << each(holders).max_by_key(|it| order(holders, *it))?);
+        while holders.len() > self.replicas {
+            holders = holders.without(holders.iter().max_by_key(|it| order(holders, *it))?);
         }
-        while holders.count_ones() < self.replicas {
-            holders |= 1 << self.best_beside(row, holders, self.eligible & !holders)?;
+        while holders.len() < self.replicas {
+            holders = holders.with(self.best_beside(row, holders, self.eligible - holders)?);
         }
         (holders != self.rows[row]).then(|| self.make(row, holders, Purpose::Resize))
     }
 
     fn spread(&mut self, row: usize) -> Option<Move> {
         let holders = self.rows[row];
-        let from = each(holders).max_by_key(|it| (self.neighbours(holders, *it), self.cost(row, *it)))?;
-        let rest = holders & !(1 << from);
-        let to = self.best_beside(row, rest, self.eligible & !self.broken & !holders)?;
+        let from = holders.iter().max_by_key(|it| (self.neighbours(holders, *it), self.cost(row, *it)))?;
+        let rest = holders.without(from);
+        let to = self.best_beside(row, rest, self.eligible - self.broken - holders)?;
         (self.neighbours(rest, to) < self.neighbours(rest, from))
-            .then(|| self.make(row, rest | 1 << to, Purpose::Spread))
+            .then(|| self.make(row, rest.with(to), Purpose::Spread))
     }
 
     /// The best further holder.
-    fn best_beside(&self, row: usize, holders: Set, among: Set) -> Option<usize> {
-        each(among)
+    fn best_beside(&self, row: usize, holders: MemberSet, among: MemberSet) -> Option<usize> {
+        among
+            .iter()
             .min_by_key(|it| (self.neighbours(holders, *it), !self.fits(row, *it), self.cost(row, *it)))
     }
 
-    fn balance(&mut self, among: Set) -> Option<Move> {
+    fn balance(&mut self, among: MemberSet) -> Option<Move> {
         let gap = |&(from, to): &(usize, usize)| self.nodes[from].load - self.nodes[to].load;
-        let pairs = each(among).flat_map(|from| each(among).map(move |to| (from, to)));
+        let pairs = among.iter().flat_map(|from| among.iter().map(move |to| (from, to)));
         let mut pairs: Vec<_> = pairs.filter(|pair| gap(pair) >= 2).collect();
         // Within a zone, a shard can always move.
-        pairs.sort_by_key(|pair| (Reverse(gap(pair)), !has(self.nodes[pair.0].zone, pair.1)));
+        pairs.sort_by_key(|pair| (Reverse(gap(pair)), !self.nodes[pair.0].zone.contains(pair.1)));
         let (row, from, to) = pairs.into_iter().find_map(|(from, to)| {
-            let rows =
-                (0..self.shards()).filter(|row| has(self.rows[*row], from) && self.may_pass(*row, from, to));
-            // A shard with loaded holders has not moved yet, so the moves can run side by side.
-            let loads = |row: usize| each(self.rows[row]).map(|it| self.nodes[it].load).sum::<i32>();
-            let order = |row: &usize| {
-                let is_cut = self.rows[*row] & !(1 << from) & self.nodes[to].cut != 0;
-                (
-                    is_cut,
-                    !self.fits(*row, to),
-                    self.in_lane(*row, to) - self.in_lane(*row, from),
-                    -loads(*row),
-                )
+            let rows = (0..self.shards())
+                .filter(|row| self.rows[*row].contains(from) && self.may_pass(*row, from, to));
+            let rank = |&row: &usize| BalanceRank {
+                has_cut_link: !(self.rows[row].without(from) & self.nodes[to].cut).is_empty(),
+                lacks_room: !self.fits(row, to),
+                lane_difference: self.in_lane(row, to) - self.in_lane(row, from),
+                load_of_holders: Reverse(self.rows[row].iter().map(|it| self.nodes[it].load).sum()),
             };
-            Some((rows.min_by_key(order)?, from, to))
+            Some((rows.min_by_key(rank)?, from, to))
         })?;
-        Some(self.make(row, self.rows[row] & !(1 << from) | 1 << to, Purpose::Balance))
+        Some(self.make(row, self.rows[row].without(from).with(to), Purpose::Balance))
     }
 
     /// Whether the zones allow a node to take the place of a holder.
     fn may_pass(&self, row: usize, from: usize, to: usize) -> bool {
-        let rest = self.rows[row] & !(1 << from);
-        !has(self.rows[row], to) && self.neighbours(rest, to) <= self.neighbours(rest, from)
+        let rest = self.rows[row].without(from);
+        !self.rows[row].contains(to) && self.neighbours(rest, to) <= self.neighbours(rest, from)
     }
 
-    /// Orders the nodes for a row: the lowest should get it, and the highest should lose it.
-    fn cost(&self, row: usize, node: usize) -> (bool, i32, i32) {
-        (!has(self.available, node), self.nodes[node].load, self.in_lane(row, node))
+    fn cost(&self, row: usize, node: usize) -> Cost {
+        Cost {
+            is_absent: !self.available.contains(node),
+            replicas: self.nodes[node].load,
+            replicas_in_lane: self.in_lane(row, node),
+        }
     }
 
     /// The replicas of a node in the lane that it has for a row.
@@ -363,15 +392,15 @@ impl Model {
         self.nodes[node].lanes.get(row).map_or(0, |lane| self.nodes[node].in_lane[*lane])
     }
 
-    fn describe(&self, row: usize, holders: Set, purpose: Purpose) -> Move {
-        let ids = |set| each(set).map(|it| self.nodes[it].id).collect();
+    fn describe(&self, row: usize, holders: MemberSet, purpose: Purpose) -> Move {
+        let ids = |set: MemberSet| set.iter().map(|it| self.nodes[it].id).collect();
         let shard = (row < self.shards()).then_some(ShardId(row as u32));
-        Move { shard, from: ids(self.rows[row] & !holders), to: ids(holders & !self.rows[row]), purpose }
+        Move { shard, from: ids(self.rows[row] - holders), to: ids(holders - self.rows[row]), purpose }
     }
 
-    fn make(&mut self, row: usize, holders: Set, purpose: Purpose) -> Move {
+    fn make(&mut self, row: usize, holders: MemberSet, purpose: Purpose) -> Move {
         let made = self.describe(row, holders, purpose);
-        for to in each(holders & !self.rows[row]) {
+        for to in (holders - self.rows[row]).iter() {
             // The announced room leaves as much again for merges. The shards of a lane share that part.
             let taken = if self.in_lane(row, to) == 0 { self.bytes[row] } else { self.bytes[row] / 2 };
             self.nodes[to].room_bytes = self.nodes[to].room_bytes.saturating_sub(taken);
@@ -380,9 +409,10 @@ impl Model {
         made
     }
 
-    fn set(&mut self, row: usize, holders: Set) {
-        for at in each(std::mem::replace(&mut self.rows[row], holders) ^ holders) {
-            let (node, step) = (&mut self.nodes[at], if has(holders, at) { 1 } else { -1 });
+    fn set(&mut self, row: usize, holders: MemberSet) {
+        let before = std::mem::replace(&mut self.rows[row], holders);
+        for at in ((before - holders) | (holders - before)).iter() {
+            let (node, step) = (&mut self.nodes[at], if holders.contains(at) { 1 } else { -1 });
             if let Some(lane) = node.lanes.get(row) {
                 node.load += step;
                 node.in_lane[*lane] += step;
