@@ -9,7 +9,7 @@ use distribkv_base::planted::Planted;
 use super::announcement::{Announcement, Announcements, Site};
 use super::model::Model;
 use super::plan::Plan;
-use super::rows::{Placement, Replicas, Row};
+use super::rows::{Placement, Replicas, Row, Rows};
 use super::verdicts::Verdicts;
 use crate::config::CLUSTER_NODES_MAX;
 use crate::members::catalog::{Catalog, MemberState};
@@ -153,7 +153,9 @@ impl Catalog {
     /// The derived rows, to store them in the next revision.
     fn first_placement(&self) -> Placement {
         let row = |group| Row { revision: self.revision + 1, ..self.row(ShardId(group)).into_owned() };
-        Placement::new(Replicas::All, BTreeMap::new(), (0..=self.founding.shards).map(row).collect())
+        let rows =
+            Rows { shards: (0..self.founding.shards).map(row).collect(), shared: row(self.founding.shards) };
+        Placement::new(Replicas::All, BTreeMap::new(), rows)
     }
 
     fn check_replicas(&self, placement: &Placement) -> Result<(), PlacementRefusal> {

@@ -15,7 +15,7 @@ use distribkv_raft::{Configuration, Member, ReplicaId, Stamp};
 use super::announcement::{Announcements, Site};
 use super::leaders;
 use super::model::Model;
-use super::rows::{Holder, Placement, Replicas, Row};
+use super::rows::{Holder, Placement, Replicas, Row, Rows};
 use crate::config::Cluster;
 use crate::members::catalog::Catalog;
 
@@ -44,11 +44,12 @@ impl FirstRows {
         };
         let empty = Row { revision: REVISION, wanted: Vec::new(), leaving: Vec::new() };
         let sites = (1..).zip((0..nodes).map(site)).collect();
-        let mut placement = Placement::new(replicas, sites, vec![empty; shards + 1]);
+        let rows = Rows { shards: vec![empty.clone(); shards], shared: empty };
+        let mut placement = Placement::new(replicas, sites, rows);
         even_out(&catalog, &mut placement);
         make_consecutive(&mut placement);
         let model = even_out(&catalog, &mut placement);
-        leaders::even_out(&model, &mut placement.rows);
+        leaders::even_out(&model, &mut placement.rows.shards);
         Self(placement)
     }
 
@@ -84,7 +85,7 @@ impl FirstRows {
     }
 
     fn shard_row(&self, group: ShardId) -> Option<&Row> {
-        self.0.rows[..self.0.rows.len() - 1].get(group.0 as usize)
+        self.0.rows.shards.get(group.0 as usize)
     }
 }
 
@@ -103,11 +104,11 @@ fn even_out(catalog: &Catalog, placement: &mut Placement) -> Model {
 /// Deals the replicas out again, zone by zone, so that each member gets as many as before, of consecutive
 /// shards. Those fill any number of lanes evenly, and need the fewest old shards in a redistribution.
 fn make_consecutive(placement: &mut Placement) {
-    let shards = placement.rows.len() - 1;
+    let shards = placement.rows.shards.len();
     let mut all: Vec<Holder> =
-        placement.rows[..shards].iter_mut().flat_map(|row| row.wanted.drain(..)).collect();
+        placement.rows.shards.iter_mut().flat_map(|row| row.wanted.drain(..)).collect();
     all.sort_by_key(|holder| (&placement.sites[&holder.node.0].zone, holder.node));
     for (at, holder) in all.into_iter().enumerate() {
-        placement.rows[at % shards].wanted.push(holder);
+        placement.rows.shards[at % shards].wanted.push(holder);
     }
 }

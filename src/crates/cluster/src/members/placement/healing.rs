@@ -196,7 +196,7 @@ impl Placement {
         }
         // A node with an old catalog may not know the member.
         let is_witness = |other: &Announcement| {
-            let mut rows = other.leads.iter().filter_map(|led| self.rows.get(led.shard.0 as usize));
+            let mut rows = other.leads.iter().filter_map(|led| self.rows.shards.get(led.shard.0 as usize));
             other.adopted >= catalog.revision || rows.any(|row| row.holder(node).is_some())
         };
         !announced.contains_key(&node)
@@ -216,7 +216,7 @@ impl Placement {
     /// Whether a shard that moves to this member has a leader.
     fn has_source(&self, node: NodeId, announced: &Announcements) -> bool {
         let led = announced.values().flat_map(|it| &it.leads);
-        led.filter_map(|led| self.rows.get(led.shard.0 as usize))
+        led.filter_map(|led| self.rows.shards.get(led.shard.0 as usize))
             .any(|row| row.arriving().any(|it| it == node))
     }
 }

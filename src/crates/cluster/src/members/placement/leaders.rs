@@ -24,7 +24,7 @@ pub(super) fn even_out(model: &Model, rows: &mut [Row]) {
     let nodes = model.nodes.len();
     let mut all = Leaders { model, led: vec![Vec::new(); nodes], in_lane: vec![vec![0; rows.len()]; nodes] };
     let position = |id: NodeId| model.nodes.iter().position(|it| it.id == id).expect("a holder is a member");
-    for (shard, row) in rows[..model.shards()].iter().enumerate() {
+    for (shard, row) in rows.iter().enumerate() {
         all.add(shard, position(row.wanted[0].node));
     }
     let mut busiest: Vec<usize> = (0..nodes).collect();

@@ -162,7 +162,7 @@ impl Model {
         let sizes = shard_bytes(announced);
         let mut model = Self {
             nodes: catalog.members.iter().map(node).collect(),
-            rows: vec![MemberSet::default(); placement.rows.len()],
+            rows: vec![MemberSet::default(); placement.rows().count()],
             eligible,
             is_all: placement.replicas.count().is_none(),
             available: set_of(&|it| {

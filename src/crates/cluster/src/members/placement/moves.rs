@@ -43,7 +43,7 @@ impl Catalog {
         let Overdue { unfit, stalled, .. } = &observed.overdue;
         let has_failed = |node: NodeId| unfit.contains(&node) || stalled.contains(&node);
         new.awaits_members &= !observed.are_members_steady;
-        for (shard, row) in (0..).map(ShardId).zip(&mut new.rows).filter(|(_, row)| row.is_moving()) {
+        for (shard, row) in (0..).map(ShardId).zip(new.rows.iter_mut()).filter(|(_, row)| row.is_moving()) {
             let announced = announced_settled.iter().filter(|(of, _)| *of == shard).map(|(_, it)| it);
             let mut settled = observed.settled.get(&shard).into_iter().chain(announced);
             if shard.0 < self.founding.shards && settled.any(|it| row.has_settled(*it, planted)) {
@@ -63,7 +63,7 @@ impl Catalog {
         // In the same revision, so that a shard changes its leader only once after its move. A new leader
         // would start the time of a failed holder again.
         if !new.is_paused && new.failed.is_empty() {
-            leaders::even_out(&Model::new(self, &new, &observed.announced, planted), &mut new.rows);
+            leaders::even_out(&Model::new(self, &new, &observed.announced, planted), &mut new.rows.shards);
         }
         (new != *old).then(|| self.edited(|next| next.set_placement(new))).filter(Self::is_valid)
     }
@@ -73,7 +73,7 @@ impl Catalog {
     #[must_use]
     pub fn with_move(&self, step: Move, announced: &Announcements, planted: Planted) -> Option<Self> {
         let mut new = self.placement()?.clone();
-        let row = &new.rows[new.row_of(&step)];
+        let row = new.rows.of(step.shard);
         let may_arrive = |node: &NodeId| !row.wants(*node) && self.full_members().any(|it| it == *node);
         if row.is_moving() || !step.from.iter().all(|it| row.wants(*it)) || !step.to.iter().all(may_arrive) {
             return None;
@@ -87,7 +87,7 @@ impl Catalog {
     /// Ends the move of the shared groups, as part of the next revision. They have all settled.
     pub(in crate::members) fn end_shared_move(&mut self) {
         if let Some(mut placement) = self.placement().filter(|it| it.shared().is_moving()).cloned() {
-            placement.rows[self.founding.shards as usize].end_move(self.revision + 1);
+            placement.rows.shared.end_move(self.revision + 1);
             self.set_placement(placement);
         }
     }
@@ -102,14 +102,9 @@ impl Placement {
         }
     }
 
-    pub(super) fn row_of(&self, step: &Move) -> usize {
-        step.shard.map_or(self.rows.len() - 1, |shard| shard.0 as usize)
-    }
-
     /// Begins a move, for the revision after `catalog`.
     pub(super) fn begin(&mut self, step: &Move, catalog: &Catalog) {
-        let at = self.row_of(step);
-        let row = &mut self.rows[at];
+        let row = self.rows.of_mut(step.shard);
         row.revision = catalog.revision + 1;
         for node in step.to.iter().copied() {
             let binding = catalog.member(node).and_then(|member| member.binding);

@@ -112,7 +112,7 @@ impl Catalog {
         for row in outcome.rows.iter_mut().filter(|row| row.is_moving()) {
             row.end_move(self.revision + 1);
         }
-        leaders::even_out(&model, &mut outcome.rows);
+        leaders::even_out(&model, &mut outcome.rows.shards);
         let survival = Verdicts::new(self, announced).survival(&outcome, self);
         Some(Plan { moves, outcome, survival, irreplaceable: model.irreplaceable() })
     }
@@ -228,12 +228,12 @@ pub(super) fn schedule(
 
 impl Schedule<'_> {
     fn row(&self, step: &Move) -> &Row {
-        &self.placement.rows[self.placement.row_of(step)]
+        self.placement.rows.of(step.shard)
     }
 
     /// A group of the row that a move changes.
     fn group(&self, step: &Move) -> ShardId {
-        ShardId(self.placement.row_of(step) as u32)
+        step.shard.unwrap_or(ShardId(self.placement.rows.shards.len() as u32))
     }
 
     fn is_present(&self, node: NodeId) -> bool {

@@ -49,8 +49,15 @@ pub struct Placement {
     pub(super) on_trial: BTreeSet<u32>,
     /// By the id of a member, as it has last announced it.
     pub(super) sites: BTreeMap<u32, Site>,
-    /// One for each shard, and the last one for the shared groups.
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Rows,
+}
+
+/// It is stored as one list, in which the shared row is the last.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "Vec<Row>")]
+pub(super) struct Rows {
+    pub(super) shards: Vec<Row>,
+    pub(super) shared: Row,
 }
 
 /// The holders of a shard, or the voters of the shared groups.
@@ -152,18 +159,51 @@ impl Row {
     }
 }
 
+impl Rows {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Row> {
+        self.shards.iter().chain([&self.shared])
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Row> {
+        self.shards.iter_mut().chain([&mut self.shared])
+    }
+
+    /// The row of a shard, or the shared one.
+    pub(super) fn of(&self, shard: Option<ShardId>) -> &Row {
+        shard.map_or(&self.shared, |shard| &self.shards[shard.0 as usize])
+    }
+
+    pub(super) fn of_mut(&mut self, shard: Option<ShardId>) -> &mut Row {
+        shard.map_or(&mut self.shared, |shard| &mut self.shards[shard.0 as usize])
+    }
+}
+
+impl TryFrom<Vec<Row>> for Rows {
+    type Error = &'static str;
+
+    fn try_from(mut shards: Vec<Row>) -> Result<Self, Self::Error> {
+        let shared = shards.pop().ok_or("the shared groups have no row")?;
+        Ok(Self { shards, shared })
+    }
+}
+
+impl Serialize for Rows {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(self.iter())
+    }
+}
+
 impl Placement {
-    pub(super) fn new(replicas: Replicas, sites: BTreeMap<u32, Site>, rows: Vec<Row>) -> Self {
-        let (is_paused, awaits_members, dead_after_ms, dead, stalled, failed, on_trial) = Default::default();
+    pub(super) fn new(replicas: Replicas, sites: BTreeMap<u32, Site>, rows: Rows) -> Self {
         Self {
             replicas,
-            is_paused,
-            awaits_members,
-            dead_after_ms,
-            dead,
-            stalled,
-            failed,
-            on_trial,
+            is_paused: false,
+            awaits_members: false,
+            dead_after_ms: None,
+            dead: BTreeSet::new(),
+            stalled: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            on_trial: BTreeSet::new(),
             sites,
             rows,
         }
@@ -183,7 +223,7 @@ impl Placement {
     /// Whether the replica of a group is to be replaced, although its member may run.
     #[must_use]
     pub fn has_failed(&self, group: ShardId, node: NodeId) -> bool {
-        self.failed.contains(&(group.0.min(self.rows.len() as u32 - 1), node.0))
+        self.failed.contains(&(group.0.min(self.rows.shards.len() as u32), node.0))
     }
 
     /// Whether a member gets no replica for balance yet.
@@ -204,18 +244,18 @@ impl Placement {
 
     /// The rows of the native shards.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &Row)> {
-        (0..).map(ShardId).zip(&self.rows[..self.rows.len() - 1])
+        (0..).map(ShardId).zip(&self.rows.shards)
     }
 
     /// All rows. The first of the shared groups stands for theirs.
     pub fn rows(&self) -> impl Iterator<Item = (ShardId, &Row)> {
-        (0..).map(ShardId).zip(&self.rows)
+        (0..).map(ShardId).zip(self.rows.iter())
     }
 
     /// The row of the shared groups.
     #[must_use]
     pub fn shared(&self) -> &Row {
-        &self.rows[self.rows.len() - 1]
+        &self.rows.shared
     }
 
     /// Whether any row has this member.
@@ -234,13 +274,13 @@ impl Placement {
     pub(in crate::members) fn retain(&mut self, members: &[Member]) {
         let is_known = |id: u32| members.iter().any(|member| member.id.0 == id);
         self.sites.retain(|id, _| is_known(*id));
-        for row in &mut self.rows {
+        for row in self.rows.iter_mut() {
             row.leaving.retain(|holder| is_known(holder.node.0));
         }
     }
 
     pub(in crate::members) fn is_valid(&self, catalog: &Catalog) -> bool {
-        self.rows.len() == catalog.founding.shards as usize + 1
+        self.rows.shards.len() == catalog.founding.shards as usize
             && self.rows.iter().all(|row| row.is_valid(catalog))
             && self.sites.iter().all(|(id, site)| catalog.node(NodeId(*id)).is_some() && site.is_valid())
     }
@@ -257,7 +297,7 @@ impl Catalog {
     #[must_use]
     pub fn row(&self, group: ShardId) -> Cow<'_, Row> {
         if let Some(placement) = self.placement() {
-            return Cow::Borrowed(&placement.rows[group.0.min(self.founding.shards) as usize]);
+            return Cow::Borrowed(self.placed_row(group).unwrap_or(placement.shared()));
         }
         let holders = |nodes: Vec<NodeId>| -> Vec<Holder> {
             nodes.into_iter().map(|node| Holder { node, since: 0, arrives_in: None }).collect()
@@ -270,8 +310,7 @@ impl Catalog {
 
     /// The row of a group that is not on all nodes.
     fn placed_row(&self, group: ShardId) -> Option<&Row> {
-        let placement = self.placement().filter(|_| group.0 < self.founding.shards)?;
-        Some(&placement.rows[group.0 as usize])
+        self.placement()?.rows.shards.get(group.0 as usize)
     }
 
     /// The [`Holder::since`] of a node, if it has a replica of an existing group.

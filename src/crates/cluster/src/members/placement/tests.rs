@@ -56,8 +56,8 @@ impl Cluster {
         self.zones[node.0 as usize - 1..][..1].trim()
     }
 
-    fn rows(&self) -> &[Row] {
-        self.catalog.placement().map_or(&[], |placement| &placement.rows)
+    fn rows(&self) -> Vec<&Row> {
+        self.catalog.placement().iter().flat_map(|placement| placement.rows.iter()).collect()
     }
 
     fn observed(&self) -> Observed {
@@ -147,7 +147,7 @@ impl Cluster {
         while self.copies == copies {
             assert!(self.step());
         }
-        ShardId(self.rows().iter().position(Row::is_moving).expect("one has begun") as u32)
+        ShardId(self.rows().into_iter().position(Row::is_moving).expect("one has begun") as u32)
     }
 
     /// The pairs of wanted holders that share a zone.
@@ -269,7 +269,7 @@ fn a_cancelled_rescue_keeps_three_holders() {
         let mut cluster = Cluster::placed("    ", 1);
         let mut placement = cluster.catalog.placement().expect("it is placed").clone();
         let holder = |node| Holder { node: NodeId(node), since: 0, arrives_in: None };
-        placement.rows[0].wanted = [1, 2, 3].map(holder).into();
+        placement.rows.shards[0].wanted = [1, 2, 3].map(holder).into();
         // The second move takes back the source of the first.
         for (from, to) in [(1, 4), (3, 1)] {
             let (from, to) = (vec![NodeId(from)], vec![NodeId(to)]);
