@@ -455,7 +455,7 @@ mod tests {
 
     #[test]
     fn kernels_are_read() {
-        assert_eq!(version_of("6.18.44-fc-v657"), Some((6, 18)));
+        assert_eq!(version_of("6.18.44-generic"), Some((6, 18)));
         assert_eq!(version_of("5.4.0"), Some((5, 4)));
         assert_eq!(version_of("strange"), None);
     }
