@@ -15,11 +15,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::accept::Acceptor;
 use super::admission::admit_http2;
+use super::affinity::Affinity;
 use super::handshakes::Handshakes;
 use super::http1;
 use super::input_buffers::InputBuffers;
 use super::moves::{self, Moves, Passage};
-use super::placement::Placement;
 use super::slots::Slots;
 use super::tenants::Tenants;
 use super::transport::TcpIo;
@@ -163,7 +163,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// client gets a GOAWAY with the reason.
     pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
         if let Some((io, web, _slot)) = admit_http2(self, io, info, Role::All, false).await {
-            super::serve(self, io, Rc::new(web), Placement::Fixed, None).await;
+            super::serve(self, io, Rc::new(web), Affinity::Fixed, None).await;
         }
     }
 

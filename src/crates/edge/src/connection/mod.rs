@@ -7,7 +7,7 @@
 //! | `negotiation`, `protocol`, `refusal` | TLS and the first bytes; the answer to a refused client |
 //! | `tenants` | the keyspace that a connection gets |
 //! | `slots`, `admission` | the counts of connections; admitting or refusing one of HTTP/2 |
-//! | [`moves`], `placement` | how and when a connection moves to another core |
+//! | [`moves`], `affinity` | how and when a connection moves to another core |
 //! | `http1`, `http1_wire`, `web_streams` | the requests that are not gRPC, in HTTP/1 and HTTP/2 |
 //! | [`transport`], `buffered`, `input_buffers`, `graceful_close` | the socket, its buffers and its end |
 //!
@@ -44,7 +44,7 @@ mod handshakes;
 mod input_buffers;
 #[doc(hidden)]
 pub mod moves;
-mod placement;
+mod affinity;
 pub mod transport;
 mod negotiation;
 mod protocol;
@@ -79,10 +79,10 @@ use crate::limits::backlog;
 use crate::limits::budget::Budget;
 use crate::scope::Scope;
 use crate::scope::drain::{Drain, DrainBegun};
+use affinity::Affinity;
 use buffered::{Buffered, ReadOutcome};
 pub use edge::Edge;
 use graceful_close::close_gracefully;
-use placement::Placement;
 use web_streams::{WebStreams, is_web};
 
 /// The buffer for discarded input during a graceful close.
@@ -104,12 +104,12 @@ struct Paused {
     shard: Option<ShardId>,
 }
 
-/// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
+/// Serves a new or a paused connection until it ends. Returns it if its affinity asks for a move.
 async fn serve<IO, E, S>(
     edge: &Edge<E, S>,
     io: IO,
     web: Rc<WebStreams>,
-    placement: Placement,
+    affinity: Affinity,
     paused: Option<Box<Paused>>,
 ) -> Option<(IO, Box<Paused>)>
 where
@@ -117,7 +117,7 @@ where
     E: Env,
     S: Store,
 {
-    let mut driver = Driver::new(edge.clone(), io, web, placement, paused);
+    let mut driver = Driver::new(edge.clone(), io, web, affinity, paused);
     let end = poll_fn(|context| driver.poll(context)).await;
     if matches!(end, End::Paused) {
         return Some(driver.pause());
@@ -177,7 +177,7 @@ struct Driver<IO, E: Env, S: Store> {
     final_go_away_due: Option<Instant>,
     /// The shutdown deadline of the core, or the end of a brief connection.
     drain_deadline: Option<Instant>,
-    placement: Placement,
+    affinity: Affinity,
     /// Until this time, the connection holds its input back, so that its streams end and it can move.
     moves_by: Option<Instant>,
     /// The turns that have used all their reads since the last wait for IO, and that wait.
@@ -195,7 +195,7 @@ where
         edge: Edge<E, S>,
         io: IO,
         web: Rc<WebStreams>,
-        placement: Placement,
+        affinity: Affinity,
         paused: Option<Box<Paused>>,
     ) -> Self {
         let scope = edge.scope().clone();
@@ -236,7 +236,7 @@ where
             drain_deadline: is_brief.then(|| now + 2 * limits.http_timeout),
             callers: Callers::new(web.client().clone()),
             web,
-            placement,
+            affinity,
             moves_by: None,
             full_turns: 0,
             io_wait: None,
@@ -254,7 +254,7 @@ where
         let Buffered { io, input, received, .. } = self.transport;
         let session =
             self.channel.into_session().expect("`is_idle` has checked that no stream has it").pause();
-        (io, Box::new(Paused { session, input: input[..received].to_vec(), shard: self.placement.shard() }))
+        (io, Box::new(Paused { session, input: input[..received].to_vec(), shard: self.affinity.shard() }))
     }
 
     /// Whether nothing of a call is left on this core.
@@ -410,12 +410,12 @@ where
 
     /// Returns whether the connection should move now, and holds its input back if so.
     fn begin_move(&mut self) -> bool {
-        let may_move = !matches!(self.placement, Placement::Fixed | Placement::Home)
+        let may_move = !matches!(self.affinity, Affinity::Fixed | Affinity::Home)
             && self.new_streams.is_empty()
             && self.channel.session().can_pause_soon();
         if may_move {
             let is_idle = self.is_idle();
-            self.moves_by = self.placement.moves_by(self.scope.env(), is_idle);
+            self.moves_by = self.affinity.moves_by(self.scope.env(), is_idle);
         }
         if self.moves_by.is_some() {
             self.set_timer(self.scope.env().now());
@@ -446,12 +446,12 @@ where
             Err(rejection) => return self.reject_stream(rejection, active, context),
         };
         if accepted.is_for_etcd() {
-            self.placement.count_etcd_call();
+            self.affinity.count_etcd_call();
         } else if let (Some(shard), stream::Opened::Admitted(_)) = (fields.shard, &accepted)
             && shard.0 < self.scope.store().identity().shards
             && self.scope.tenant().is_none()
         {
-            self.placement.bind(shard, self.scope.store().is_core_of(shard));
+            self.affinity.bind(shard, self.scope.store().is_core_of(shard));
         }
         let Some((accepted, active)) = self.calls.begin(&self.scope, &self.budget, accepted, active, context)
         else {

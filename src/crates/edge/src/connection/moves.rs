@@ -1,5 +1,5 @@
 //! Moves connections to the core that has their data. The kernel gives a new connection to any core, and each
-//! call or Raft message would then wake two. `placement` decides when a client moves.
+//! call or Raft message would then wake two. `affinity` decides when a client moves.
 //!
 //! ```text
 //!  link     accepting core ── after the hello ──► the core with the number of the sender's core
@@ -25,7 +25,7 @@ use distribkv_env::metrics::{Metric, Readings};
 use tokio::sync::{mpsc, oneshot};
 
 use super::admission::admit_http2;
-use super::placement::{Load, Placement};
+use super::affinity::{Affinity, Load};
 use super::transport::{Accepted, MovingIo, TcpIo};
 use super::web_streams::WebStreams;
 use super::{Edge, Paused, serve};
@@ -162,17 +162,17 @@ pub(super) async fn serve_movable<E: Env, S: Store>(
     let Some((mut io, web, _slot)) = admit_http2(edge, io, info, role, may_be_probe).await else { return };
     let (group, web) = (scope.keyspace().group(), Rc::new(web));
     let home = if scope.store().is_core_of(group) { None } else { scope.store().core_of(group) };
-    let mut placement = home.map_or(Placement::Home, |_| Placement::away(scope.env().now()));
+    let mut affinity = home.map_or(Affinity::Home, |_| Affinity::away(scope.env().now()));
     let mut resumed = None;
     loop {
-        let Some((left, paused)) = serve(edge, io, Rc::clone(&web), placement, resumed).await else {
+        let Some((left, paused)) = serve(edge, io, Rc::clone(&web), affinity, resumed).await else {
             return;
         };
         let home = paused.shard.map_or(home, |shard| scope.store().core_of(shard));
         let home = home.expect("a connection pauses only for another core");
         let Some((back, paused)) = Box::pin(visit(edge, home, left, paused, &web)).await else { return };
-        placement =
-            if paused.shard.is_some() { Placement::Fixed } else { Placement::returned(scope.env().now()) };
+        affinity =
+            if paused.shard.is_some() { Affinity::Fixed } else { Affinity::returned(scope.env().now()) };
         (io, resumed) = (back, Some(paused));
     }
 }
@@ -239,12 +239,12 @@ async fn serve_guest<E: Env, S: Store>(
     web: Rc<WebStreams>,
 ) -> Option<Moving> {
     let (scope, Moves { load, returns, .. }) = (edge.scope(), edge.moves());
-    let (mut io, mut placement) = (TcpIo::from(io), Placement::guest(Rc::clone(load), scope.env().now()));
+    let (mut io, mut affinity) = (TcpIo::from(io), Affinity::guest(Rc::clone(load), scope.env().now()));
     if paused.shard.is_some() {
-        placement = Placement::Fixed;
+        affinity = Affinity::Fixed;
     }
     loop {
-        (io, paused) = serve(edge, io, Rc::clone(&web), placement, Some(paused)).await?;
+        (io, paused) = serve(edge, io, Rc::clone(&web), affinity, Some(paused)).await?;
         match io.detach() {
             Ok((io, _)) => {
                 returns.update(|returns| returns + 1);
@@ -252,6 +252,6 @@ async fn serve_guest<E: Env, S: Store>(
             }
             Err(staying) => io = *staying,
         }
-        placement = Placement::detained(Rc::clone(load), scope.env().now());
+        affinity = Affinity::detained(Rc::clone(load), scope.env().now());
     }
 }

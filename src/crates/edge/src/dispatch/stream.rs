@@ -39,7 +39,7 @@ use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::limits::meter::CallMeter;
 use crate::native::{self, Retry};
-use crate::scope::counters::Row;
+use crate::scope::counters::CounterIndex;
 use crate::scope::{self, Scope};
 
 /// The time that a rejected stream waits for the end of its request.
@@ -116,16 +116,16 @@ const CACHED_METHODS_MAX: usize = 8;
 /// again, its path is usually an index into the HPACK table, which decodes to the same `Rc`. Comparing
 /// pointers or texts is faster than parsing the path.
 #[derive(Default)]
-pub(crate) struct MethodCache(Vec<(Rc<str>, (Method, Row))>);
+pub(crate) struct MethodCache(Vec<(Rc<str>, (Method, CounterIndex))>);
 
 impl MethodCache {
-    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<(Method, Row)> {
+    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<(Method, CounterIndex)> {
         let path = path?;
         if let Some((_, found)) = self.0.iter().find(|(cached, _)| Rc::ptr_eq(cached, path) || cached == path)
         {
             return Some(*found);
         }
-        let found = (Method::of_path(path, services)?, Row::of_path(path)?);
+        let found = (Method::of_path(path, services)?, CounterIndex::of_path(path)?);
         self.0.truncate(CACHED_METHODS_MAX - 1);
         self.0.insert(0, (Rc::clone(path), found));
         Some(found)
@@ -185,8 +185,8 @@ pub(crate) fn accept<E: Env, S: Store>(
     let (found, counters) = (methods.of(headers.path.as_ref(), scope.options().services), scope.counters());
     // The timer and the audit entry begin before any check, so that they also record a refusal.
     let timer = match found {
-        Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
-            let mut timer = counters.start(row);
+        Some((method, counter)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
+            let mut timer = counters.start(counter);
             timer.meter = scope.tenant().map(|tenant| CallMeter::new(&tenant.meter));
             if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
                 timer.audit = Some(scope.auditor().call(topic, method, path, &caller));

@@ -30,7 +30,7 @@ use crate::grpc::frame::PREFIX_BYTES;
 use crate::grpc::{CallError, Method, RawMessage, Status, Unary};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
-use crate::scope::counters::{CallTimer, ItemOutcome, Row};
+use crate::scope::counters::{CallTimer, CounterIndex, ItemOutcome};
 use crate::scope::{Scope, admit_late};
 
 const SHARD_BATCH: Method = Method::Unary(Unary::ShardBatch);
@@ -75,7 +75,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let exchange = Exchange {
         scope,
         budget,
-        row: Row::of_path("/distribkv.v1.KV/ShardBatch").expect("the method exists"),
+        counter: CounterIndex::of_path("/distribkv.v1.KV/ShardBatch").expect("the method exists"),
         requests,
         limit: pin!(or(closed, late)),
         is_closing: &is_closing,
@@ -135,7 +135,7 @@ struct Exchange<'a, E: Env, S: Store, Run, Running> {
     scope: &'a Scope<E, S>,
     budget: &'a Budget,
     /// The counters of ShardBatch.
-    row: Row,
+    counter: CounterIndex,
     requests: Pin<&'a mut dyn Stream<Item = Result<RawMessage, CallError>>>,
     /// Ready when no further item may be read.
     limit: Pin<&'a mut dyn Future<Output = Status>>,
@@ -224,7 +224,7 @@ where
     }
 
     fn start(&mut self, item: Item, message: Rc<Reservation>) {
-        let timer = self.scope.counters().start(self.row);
+        let timer = self.scope.counters().start(self.counter);
         let refusal = if self.running.len() >= self.scope.limits().pipeline_operations_max {
             Status::overloaded("too many unanswered items on this stream")
         } else if let Some(reserved) = self.budget.try_reserve(SHORT_CALL_BYTES) {

@@ -49,7 +49,7 @@ use crate::limits::heap_level;
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::scope::PolicyWait;
-use crate::scope::counters::{Begun, CallCounters, Row};
+use crate::scope::counters::{Begun, CallCounters, CounterIndex};
 use v1::pipeline_response::Outcome;
 
 /// A stream may have a backlog of this length even if the heap is almost full.
@@ -360,7 +360,7 @@ fn decode<E: Env, S: Store>(
     let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     let at = state.round_start.get().unwrap_or_else(|| scope.env().now());
     state.round_start.set(Some(at));
-    let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
+    let begun = Begun { counter: CounterIndex::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
         Ok(request) => {
             let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
@@ -438,7 +438,7 @@ mod tests {
         for tag in 0..ANSWERS {
             state.operations.borrow_mut().insert(Operation {
                 tag,
-                begun: Begun { row: Row::of_operation(None), at: Instant(0) },
+                begun: Begun { counter: CounterIndex::of_operation(None), at: Instant(0) },
                 bytes: 0,
                 _reserved: budget.force_reserve(0),
             });

@@ -22,7 +22,7 @@ use crate::grpc::{Code, RawMessage, Status, frame};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::scope::Scope;
-use crate::scope::counters::{Begun, Row};
+use crate::scope::counters::{Begun, CounterIndex};
 
 /// The room for the tags and numbers of an outcome.
 const OUTCOME_BYTES: usize = 16;
@@ -113,7 +113,7 @@ pub(super) async fn run<E: Env, S: Store>(
         return Err(Status::too_many_bytes_in_flight());
     }
     let at = scope.env().now();
-    let mut begun = rows_of(&batch.request).into_iter().map(|row| Begun { row, at });
+    let mut begun = counters_of(&batch.request).into_iter().map(|counter| Begun { counter, at });
     let answering = async {
         let answered = call_checked(scope, budget, caller, batch.clone(), deadline).await?;
         let bytes = answered.weight();
@@ -139,10 +139,14 @@ pub(super) async fn run<E: Env, S: Store>(
     frame
 }
 
-fn rows_of(request: &Request) -> Vec<Row> {
+fn counters_of(request: &Request) -> Vec<CounterIndex> {
     match request {
-        Request::Command(Command::Batch { writes, .. }) => writes.0.iter().map(Row::of_change).collect(),
-        Request::Query { query: Query::Batch(reads), .. } => reads.0.iter().map(Row::of_query).collect(),
+        Request::Command(Command::Batch { writes, .. }) => {
+            writes.0.iter().map(CounterIndex::of_change).collect()
+        }
+        Request::Query { query: Query::Batch(reads), .. } => {
+            reads.0.iter().map(CounterIndex::of_query).collect()
+        }
         _ => unreachable!("`decode` returns a batch"),
     }
 }

@@ -56,7 +56,7 @@ const ALERTED_CODES: [Code; 6] = [
     Code::Unavailable,
 ];
 
-/// The kinds of operations in a Pipeline or a batch. They take the first rows.
+/// The kinds of operations in a Pipeline or a batch. They take the first counters.
 const OPERATIONS: [&str; 9] =
     ["Get", "Put", "Append", "Delete", "Txn", "Empty", "Increment", "SetTtl", "GetTtl"];
 
@@ -67,7 +67,7 @@ const RUNS_MAX: usize = 1024;
 static METHODS: LazyLock<BTreeMap<String, MethodLabels>> = LazyLock::new(methods);
 
 struct MethodLabels {
-    row: Row,
+    counter: CounterIndex,
     service: String,
     name: String,
     kind: &'static str,
@@ -85,10 +85,10 @@ fn methods() -> BTreeMap<String, MethodLabels> {
                 (false, true) => "server_stream",
                 (true, true) => "bidi_stream",
             };
-            let row = Row(OPERATIONS.len() + methods.len());
+            let counter = CounterIndex(OPERATIONS.len() + methods.len());
             let service = format!("{}.{}", file.package(), service.name());
             let name = method.name().to_owned();
-            methods.insert(format!("/{service}/{name}"), MethodLabels { row, service, name, kind });
+            methods.insert(format!("/{service}/{name}"), MethodLabels { counter, service, name, kind });
         }
     }
     methods
@@ -96,11 +96,11 @@ fn methods() -> BTreeMap<String, MethodLabels> {
 
 /// The position of the counters of a method, or of a kind of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Row(usize);
+pub(crate) struct CounterIndex(usize);
 
-impl Row {
+impl CounterIndex {
     pub(crate) fn of_path(path: &str) -> Option<Self> {
-        METHODS.get(path).map(|method| method.row)
+        METHODS.get(path).map(|method| method.counter)
     }
 
     pub(crate) fn of_query(query: &Query) -> Self {
@@ -149,7 +149,7 @@ pub(crate) enum ItemOutcome {
 /// The start of a call or operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Begun {
-    pub(crate) row: Row,
+    pub(crate) counter: CounterIndex,
     pub(crate) at: Instant,
 }
 
@@ -213,7 +213,7 @@ struct Run {
 pub(crate) struct CallCounters {
     clock: Box<dyn Fn() -> Instant>,
     received_at: Cell<Instant>,
-    rows: RefCell<Vec<Counts>>,
+    counters: RefCell<Vec<Counts>>,
     runs: RefCell<Vec<Run>>,
     rejected: Cell<u64>,
     /// By [`ItemOutcome`].
@@ -233,7 +233,7 @@ impl CallCounters {
         Rc::new(Self {
             clock: Box::new(clock),
             received_at: Cell::default(),
-            rows: RefCell::new(vec![Counts::default(); OPERATIONS.len() + METHODS.len()]),
+            counters: RefCell::new(vec![Counts::default(); OPERATIONS.len() + METHODS.len()]),
             runs: RefCell::default(),
             rejected: Cell::new(0),
             items: Default::default(),
@@ -248,16 +248,16 @@ impl CallCounters {
         self.received_at.set(now);
     }
 
-    pub(crate) fn start(self: &Rc<Self>, row: Row) -> CallTimer {
-        self.rows.borrow_mut()[row.0].started += 1;
-        let begun = Begun { row, at: self.received_at.get() };
+    pub(crate) fn start(self: &Rc<Self>, counter: CounterIndex) -> CallTimer {
+        self.counters.borrow_mut()[counter.0].started += 1;
+        let begun = Begun { counter, at: self.received_at.get() };
         CallTimer { counters: Some(Rc::clone(self)), begun, audit: None, meter: None, stop: None }
     }
 
     /// Counts a stream that belongs to no method. Its timer records nothing.
     pub(crate) fn reject(&self) -> CallTimer {
         self.rejected.set(self.rejected.get() + 1);
-        let begun = Begun { row: Row(0), at: Instant(0) };
+        let begun = Begun { counter: CounterIndex(0), at: Instant(0) };
         CallTimer { counters: None, begun, audit: None, meter: None, stop: None }
     }
 
@@ -297,7 +297,7 @@ impl CallCounters {
     }
 
     fn end(&self, begun: Begun, code: usize, stopped: Option<Instant>) {
-        let counts = &mut self.rows.borrow_mut()[begun.row.0];
+        let counts = &mut self.counters.borrow_mut()[begun.counter.0];
         counts.handled[code] += 1;
         let latency = if code == OK { &mut counts.latency } else { &mut counts.failure_latency };
         latency.record(stopped.unwrap_or_else(&self.clock).since(begun.at), 1);
@@ -305,9 +305,9 @@ impl CallCounters {
 
     /// Records the successes since the last time as ended at `now`.
     pub(crate) fn settle(&self, now: Instant) {
-        let mut rows = self.rows.borrow_mut();
+        let mut counters = self.counters.borrow_mut();
         for Run { begun, count } in self.runs.borrow_mut().drain(..) {
-            let counts = &mut rows[begun.row.0];
+            let counts = &mut counters[begun.counter.0];
             counts.handled[OK] += count;
             counts.latency.record(now.since(begun.at), count);
         }
@@ -330,8 +330,8 @@ impl CallCounters {
         readings.add(Metric::WatchEvents, &[], self.events.get());
         readings.add(Metric::EtcdEvents, &[], self.default_events.get());
         readings.add(Metric::EtcdClientReceivedBytes, &[], self.received_bytes.get());
-        let rows = self.rows.borrow();
-        for (name, counts) in OPERATIONS.into_iter().zip(rows.iter()) {
+        let counters = self.counters.borrow();
+        for (name, counts) in OPERATIONS.into_iter().zip(counters.iter()) {
             for (code, count) in counts.by_code() {
                 readings.add(Metric::Operations, &[code, name], count);
             }
@@ -339,8 +339,8 @@ impl CallCounters {
                 counts.add_latency(Metric::OperationSeconds, &[name], readings);
             }
         }
-        for method @ MethodLabels { row, service, name, kind } in METHODS.values() {
-            let counts = &rows[row.0];
+        for method @ MethodLabels { counter, service, name, kind } in METHODS.values() {
+            let counts = &counters[counter.0];
             readings.add(Metric::CallsStarted, &[name, service, kind], counts.started);
             for (code, count) in counts.by_code() {
                 readings.add(Metric::CallsHandled, &[code, name, service, kind], count);
@@ -455,8 +455,8 @@ mod tests {
 
     use super::*;
 
-    fn put() -> Row {
-        Row::of_path("/distribkv.v1.KV/Put").expect("the method exists")
+    fn put() -> CounterIndex {
+        CounterIndex::of_path("/distribkv.v1.KV/Put").expect("the method exists")
     }
 
     #[test]
@@ -467,7 +467,7 @@ mod tests {
         counters.settle(Instant(350));
         let mut expected = Histogram::default();
         expected.record(Duration::from_micros(250), 5000);
-        assert_eq!(counters.rows.borrow()[put().0].latency, expected);
+        assert_eq!(counters.counters.borrow()[put().0].latency, expected);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::turn::Turn;
 
 /// The last progress of a replica.
 #[derive(Clone, Copy)]
-struct Mark {
+struct LastProgress {
     /// A new or damaged replica stores its entries again.
     replica: (Option<ReplicaId>, QuorumStatus),
     matched: Index,
@@ -27,7 +27,7 @@ struct Mark {
 
 #[derive(Default)]
 pub(super) struct Followers {
-    marks: BTreeMap<NodeId, Mark>,
+    progress: BTreeMap<NodeId, LastProgress>,
     due_at: Instant,
     pub(super) faults: Vec<Fault>,
 }
@@ -59,7 +59,7 @@ impl Followers {
         let row = catalog.row(group);
         let should_vote =
             |node| if catalog.placement().is_some() { row.holder(node).is_some() } else { row.wants(node) };
-        self.marks.retain(|node, _| peers.iter().any(|peer| peer.id == *node));
+        self.progress.retain(|node, _| peers.iter().any(|peer| peer.id == *node));
         let unadded = row.wanted.iter().filter(|it| raft.configuration().member(it.node).is_none());
         let no_vote = |node| Fault { group, node, kind: FaultKind::NoVote, since: 0 };
         let mut faults: Vec<_> = unadded.map(|it| no_vote(it.node)).collect();
@@ -86,18 +86,18 @@ impl Followers {
         now: Instant,
     ) -> Instant {
         let replica = (raft.configuration().member(peer.id).map(|it| it.replica), peer.voice);
-        let new = Mark { replica, matched: peer.matched, at: now };
-        let mark = self.marks.entry(peer.id).or_insert(new);
+        let new = LastProgress { replica, matched: peer.matched, at: now };
+        let last = self.progress.entry(peer.id).or_insert(new);
         // A learner that applies its backlog is not ready, and may get no further entry.
         let applies = peer.is_active
             && peer.willing == Willingness::Draining
             && !peer.is_voter
             && peer.matched == raft.last_index();
-        let advances = peer.matched > mark.matched && !config.planted.is(PlantedBug::SlowHolderReplaced);
-        if is_ready || applies || advances || mark.replica != replica {
-            *mark = new;
+        let advances = peer.matched > last.matched && !config.planted.is(PlantedBug::SlowHolderReplaced);
+        if is_ready || applies || advances || last.replica != replica {
+            *last = new;
         }
-        mark.at
+        last.at
     }
 }
 

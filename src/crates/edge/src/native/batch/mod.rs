@@ -30,7 +30,7 @@ use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::native::session_ends::Stream;
-use crate::scope::counters::{Begun, Row};
+use crate::scope::counters::{Begun, CounterIndex};
 use crate::scope::{PolicyWait, Scope};
 use groups::{Group, Groups};
 use outcomes::Outcomes;
@@ -72,7 +72,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     let at = scope.env().now();
     let timeout = deadline.since(at);
     let deadline = at + (timeout - answer_margin(timeout));
-    let begun = |operation| Begun { row: Row::of_operation(Some(operation)), at };
+    let begun = |operation| Begun { counter: CounterIndex::of_operation(Some(operation)), at };
     let begun: Vec<Begun> = batch.operations.iter().map(begun).collect();
     let mut outcomes = Outcomes::new(begun.len(), scope.limits().message_bytes_max, budget);
 

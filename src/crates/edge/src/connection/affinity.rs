@@ -53,7 +53,7 @@ impl Load {
 }
 
 /// Where a connection is served.
-pub(crate) enum Placement {
+pub(crate) enum Affinity {
     /// Where it is, for good.
     Fixed,
     /// On its accepting core, which has its keyspace.
@@ -66,7 +66,7 @@ pub(crate) enum Placement {
     Guest { load: Rc<Load>, not_before: Instant },
 }
 
-impl Placement {
+impl Affinity {
     pub(super) fn away(now: Instant) -> Self {
         Self::Away { calls: 0, not_before: now }
     }
