@@ -37,7 +37,7 @@ use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
 use distribkv_state::engine::NEVER;
-use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
+use distribkv_state::engine::table::{EntryRef, Footer, TableIndex, Tuple, TupleValue};
 use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Change, Command, Write};
 
@@ -481,8 +481,8 @@ impl<F: Files> Dump<'_, F> {
             match reader.block(index, at) {
                 Ok(block) => {
                     self.emit(fact.number("keys", block.len() as u64))?;
-                    for row in block.rows() {
-                        self.row(file, index.footer(), &row, values)?;
+                    for tuple in block.tuples() {
+                        self.tuple(file, index.footer(), &tuple, values)?;
                     }
                 }
                 Err(what) => {
@@ -494,28 +494,34 @@ impl<F: Files> Dump<'_, F> {
         Ok(())
     }
 
-    fn row(&mut self, file: &str, footer: &Footer, row: &Row<'_>, values: &Values<'_, F>) -> io::Result<()> {
+    fn tuple(
+        &mut self,
+        file: &str,
+        footer: &Footer,
+        tuple: &Tuple<'_>,
+        values: &Values<'_, F>,
+    ) -> io::Result<()> {
         let style = self.style(footer.header.shard);
-        let fact_of = |entry: &EntryRef<'_>, values| match row.deadline {
+        let fact_of = |entry: &EntryRef<'_>, values| match tuple.deadline {
             _ if style.is_etcd => keyspace::key_fact(entry, values),
             NEVER => key_fact(entry, values),
             deadline => key_fact(entry, values).number("deadline_ms", deadline),
         };
-        let reference = match row.value {
-            RowValue::Inline(stored) if footer.is_packed() => {
-                return self.emit(stored_value_fact(&row.with_value(stored)));
+        let reference = match tuple.value {
+            TupleValue::Inline(stored) if footer.is_packed() => {
+                return self.emit(stored_value_fact(&tuple.with_value(stored)));
             }
-            RowValue::Inline(value) => return self.emit(fact_of(&row.with_value(value), style.values)),
-            RowValue::Separate(reference) => reference,
+            TupleValue::Inline(value) => return self.emit(fact_of(&tuple.with_value(value), style.values)),
+            TupleValue::Separate(reference) => reference,
         };
         let loaded = style.values.then(|| values.get(&reference)).transpose();
         let fact = if let Ok(Some(value)) = &loaded {
-            fact_of(&row.with_value(value), true)
+            fact_of(&tuple.with_value(value), true)
         } else {
             // The fact shows only the length and the lease.
             let mut blank = reference.prefix.to_vec();
             blank.resize(reference.length as usize, 0);
-            fact_of(&row.with_value(&blank), false)
+            fact_of(&tuple.with_value(&blank), false)
         };
         self.emit(fact.number("value_id", reference.id))?;
         loaded.map_or_else(|what| self.problem(file, what), |_| Ok(()))
@@ -532,7 +538,7 @@ fn stored_value_fact(record: &EntryRef<'_>) -> Fact {
 }
 
 fn key_fact(entry: &EntryRef<'_>, values: bool) -> Fact {
-    if Row::from(*entry).is_tombstone() {
+    if Tuple::from(*entry).is_tombstone() {
         return Fact::of("removed").bytes("key", entry.key);
     }
     let fact = Fact::of("key")

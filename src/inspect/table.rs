@@ -6,7 +6,7 @@ use bytes::Bytes;
 use distribkv_base::ids::ShardId;
 use distribkv_log::{TableRef, TableSet, table_name};
 use distribkv_state::engine::table::{
-    Block, BlockHandle, Footer, Header, PAGE_BYTES, Place, Row, Section, TableError, TableIndex,
+    Block, BlockHandle, Footer, Header, PAGE_BYTES, Place, Section, TableError, TableIndex, Tuple,
 };
 use distribkv_state::engine::values::{ValueTable, handle_of};
 use distribkv_state::kv::{self, Limits};
@@ -234,12 +234,12 @@ impl Check<'_> {
                     continue;
                 }
             };
-            for row in block.rows() {
+            for tuple in block.tuples() {
                 let wrong = match values {
-                    Some(values) => self.wrong_value(values, &block, &row),
-                    None => self.wrong_key(index, &block, &row),
+                    Some(values) => self.wrong_value(values, &block, &tuple),
+                    None => self.wrong_key(index, &block, &tuple),
                 };
-                self.key(&row, wrong, &mut sums);
+                self.key(&tuple, wrong, &mut sums);
             }
         }
         let footer = index.meta().sums;
@@ -256,20 +256,20 @@ impl Check<'_> {
     }
 
     /// What is wrong with an entry of a run, if anything.
-    fn wrong_key(&self, index: &TableIndex, block: &Block, row: &Row<'_>) -> Option<&'static str> {
+    fn wrong_key(&self, index: &TableIndex, block: &Block, tuple: &Tuple<'_>) -> Option<&'static str> {
         let is_missing = |wanted: BlockHandle| {
             let found = self.values.binary_search_by_key(&wanted.value_id(), BlockHandle::value_id);
             found.map_or(self.has_all_values, |at| self.values[at] != wanted)
         };
-        if !row.has_its_digest() {
+        if !tuple.has_its_digest() {
             Some("its digest does not match its key and value")
-        } else if index.locate(row.key) != Place::Block(block.handle()) {
+        } else if index.locate(tuple.key) != Place::Block(block.handle()) {
             Some("the index or the filter does not find the key")
-        } else if row.mod_revision > index.meta().revision {
+        } else if tuple.mod_revision > index.meta().revision {
             Some("its revision is greater than the shard's")
-        } else if self.kind == Some(Kind::Mvcc) && mvcc::describe_row(row).is_none() {
+        } else if self.kind == Some(Kind::Mvcc) && mvcc::describe_tuple(tuple).is_none() {
             Some("it is no entry of the etcd keyspace")
-        } else if row.value.reference().is_some_and(|reference| is_missing(reference.handle())) {
+        } else if tuple.value.reference().is_some_and(|reference| is_missing(reference.handle())) {
             Some("no value file has its value")
         } else {
             None
@@ -277,8 +277,8 @@ impl Check<'_> {
     }
 
     /// What is wrong with an entry of a value file, if anything.
-    fn wrong_value(&mut self, values: &ValueTable, block: &Block, row: &Row<'_>) -> Option<&'static str> {
-        let handle = row.value.inline().and_then(|stored| handle_of(&row.with_value(stored)));
+    fn wrong_value(&mut self, values: &ValueTable, block: &Block, tuple: &Tuple<'_>) -> Option<&'static str> {
+        let handle = tuple.value.inline().and_then(|stored| handle_of(&tuple.with_value(stored)));
         let Some((handle, id)) = handle.and_then(|handle| Some((handle, handle.value_id()?))) else {
             return Some("it is no entry of a value file");
         };
@@ -293,7 +293,7 @@ impl Check<'_> {
     }
 
     /// Counts an entry, and reports it if it is `wrong` or out of order.
-    fn key(&mut self, entry: &Row<'_>, wrong: Option<&'static str>, sums: &mut Sums) {
+    fn key(&mut self, entry: &Tuple<'_>, wrong: Option<&'static str>, sums: &mut Sums) {
         let is_unordered = sums.last_key.as_ref().is_some_and(|last| &last[..] >= entry.key);
         let wrong = is_unordered.then_some("the keys are not in ascending order").or(wrong);
         if let Some(what) = wrong {

@@ -29,7 +29,7 @@ use distribkv_env::Env;
 use distribkv_log::{TableSet, table_name};
 use distribkv_shard::tables::Snapshots;
 use distribkv_shard::tables::sink::FileSink;
-use distribkv_state::engine::table::{Block, BlockHandle, Row, TableId, ValueRef};
+use distribkv_state::engine::table::{Block, BlockHandle, TableId, Tuple, ValueRef};
 use distribkv_state::engine::values::{ValueTable, handle_of};
 use distribkv_state::engine::{MergeError, RestoredAt, Run, Sums};
 use distribkv_state::kv::redistribution::{LiveEntries, ShardWriter};
@@ -179,12 +179,12 @@ impl<'a> Pass<'a> {
         let mut new_sums = vec![Sums::default(); self.new.len()];
         let (mut entries, mut read) = (self.entries(), 0_u64);
         while let Some(entry) = entries.next_entry()? {
-            let row = entry.row();
+            let tuple = entry.tuple();
             // A key in the wrong shard may exist twice. It is not counted, so the totals differ.
-            if shard_of(slot_of(row.key), self.old_shards) == self.old[entry.input].id {
-                old_sums[entry.input] = old_sums[entry.input].plus(row.sums());
+            if shard_of(slot_of(tuple.key), self.old_shards) == self.old[entry.input].id {
+                old_sums[entry.input] = old_sums[entry.input].plus(tuple.sums());
             }
-            if let Some(output) = self.output_of(row.key) {
+            if let Some(output) = self.output_of(tuple.key) {
                 new_sums[output] = new_sums[output].plus(entry.rebased().sums());
             }
             read += 1;
@@ -209,9 +209,9 @@ impl<'a> Pass<'a> {
         let (mut entries, mut cache) = (self.entries(), ValueCache::default());
         let (mut read, mut stored) = (0_u64, 0);
         while let Some(entry) = entries.next_entry()? {
-            let row = entry.rebased();
-            if let Some(output) = self.output_of(row.key) {
-                self.old[entry.input].copy(row, &mut cache, &mut outputs[output].writer)?;
+            let tuple = entry.rebased();
+            if let Some(output) = self.output_of(tuple.key) {
+                self.old[entry.input].copy(tuple, &mut cache, &mut outputs[output].writer)?;
                 outputs[output].write().await?;
                 stored += 1;
             }
@@ -227,17 +227,22 @@ impl<'a> Pass<'a> {
 
 impl OldShard<'_> {
     /// Copies an entry with its value.
-    fn copy(&self, row: Row<'_>, cache: &mut ValueCache, to: &mut ShardWriter) -> Result<(), RestoreError> {
-        let Some(reference) = row.value.reference() else {
-            to.push(row, &[]);
+    fn copy(
+        &self,
+        tuple: Tuple<'_>,
+        cache: &mut ValueCache,
+        to: &mut ShardWriter,
+    ) -> Result<(), RestoreError> {
+        let Some(reference) = tuple.value.reference() else {
+            to.push(tuple, &[]);
             return Ok(());
         };
-        let source = MergeError { wanted: row.sums(), found: Sums::default() };
+        let source = MergeError { wanted: tuple.sums(), found: Sums::default() };
         let missing = || RestoreError::Merge { shard: self.id, source };
         let block = cache.get(self, self.block_of(reference).ok_or_else(missing)?)?;
         let record = block.get(&reference.id.to_be_bytes());
         let record = record.filter(|it| handle_of(it) == Some(reference.handle())).ok_or_else(missing)?;
-        to.push(row, record.value);
+        to.push(tuple, record.value);
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::Env;
 use distribkv_log::{TableRef, TableSet};
 use distribkv_shard::tables::{GroupFiles, OpenTable, TableFile, TableReadError, ValueFile, open_table};
-use distribkv_state::engine::table::{Block, BlockHandle, RowValue, TableIndex, ValueRef};
+use distribkv_state::engine::table::{Block, BlockHandle, TableIndex, TupleValue, ValueRef};
 use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::{kv, mvcc};
 
@@ -88,9 +88,9 @@ impl Salvage {
                 gaps.add_lost();
                 continue;
             };
-            for row in block.rows() {
-                match live_key(kind, row.key) {
-                    Some(_) if self.is_lost(row.value) => gaps.add_lost(),
+            for tuple in block.tuples() {
+                match live_key(kind, tuple.key) {
+                    Some(_) if self.is_lost(tuple.value) => gaps.add_lost(),
                     Some(key) => gaps.add_intact(key),
                     None => {}
                 }
@@ -108,8 +108,8 @@ impl Salvage {
         }
     }
 
-    fn is_lost(&self, value: RowValue<'_>) -> bool {
-        let RowValue::Separate(ValueRef { id, .. }) = value else { return false };
+    fn is_lost(&self, value: TupleValue<'_>) -> bool {
+        let TupleValue::Separate(ValueRef { id, .. }) = value else { return false };
         self.lost_ids
             .get(self.lost_ids.partition_point(|ids| ids.end <= id))
             .is_some_and(|ids| ids.start <= id)

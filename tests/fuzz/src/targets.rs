@@ -436,7 +436,7 @@ fn read_table(file: &Bytes) {
     for at in 0..index.blocks() {
         let handle = index.handle(at);
         let Ok(block) = Block::decode(handle, part(handle.offset, handle.length.into())) else { continue };
-        keys += block.rows().count() as u64;
+        keys += block.tuples().count() as u64;
         for entry in block.iter() {
             assert_eq!(block.get(entry.key), Some(entry), "a block must find its own keys");
             let _ = (entry.has_its_digest(), index.locate(entry.key));

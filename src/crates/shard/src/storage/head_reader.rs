@@ -20,7 +20,7 @@ use crate::storage::shared::Shared;
 /// The most shards of a core that read at once, and the size of a read. Decoding it takes about 0.5 ms.
 const TASKS_MAX: usize = 4;
 const READ_BYTES_MAX: usize = 1 << 20;
-/// A longer block has a single row, which is not worth its read.
+/// A longer block has a single tuple, which is not worth its read.
 const BLOCK_BYTES_MAX: u32 = 32 << 10;
 /// A miss costs at least as much as this number of blocks in order. On a virtual disk, it is two to four.
 const MISS_BLOCKS: u64 = 2;

@@ -1,17 +1,17 @@
-//! The heads of a run: its rows without their values, in memory. Most writes need no more of the old row.
+//! The heads of a run: its tuples without their values, in memory. Most writes need no more of the old tuple.
 //!
 //! They are grouped by block. All numbers are varints, except for digests and hashes:
 //!
 //! ```text
-//! block  length of the rest │ length of the keys' prefix │ prefix │ row │ row │ …
-//! row    length of the key's suffix │ length of the fields: u8, 0 for a tombstone │ suffix │ fields
+//! block  length of the rest │ length of the keys' prefix │ prefix │ tuple │ tuple │ …
+//! tuple    length of the key's suffix │ length of the fields: u8, 0 for a tombstone │ suffix │ fields
 //! fields digest │ mod revision │ mod - create revision │ version │ 4 × value length + flags │
 //!        deadline, if it expires │ id and hash of the value, if it is separate
 //! ```
 //!
 //! Invariants:
 //! - They come from verified blocks of an immutable run, so they are never stale.
-//! - They cover the first blocks of the run. Each of these has the heads of all its rows, or none.
+//! - They cover the first blocks of the run. Each of these has the heads of all its tuples, or none.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::deadlines::NEVER;
 use super::prefetch::prefetch;
-use super::table::{Block, BlockHandle, Row, ValueRef};
+use super::table::{Block, BlockHandle, Tuple, ValueRef};
 
 /// Memory is allocated and released in chunks of this size. The first ones of a run are smaller.
 const CHUNK_BYTES: usize = 1 << 16;
@@ -55,7 +55,7 @@ struct Place {
     offset: u16,
 }
 
-/// A live row without its key and its value.
+/// A live tuple without its key and its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) create_revision: Revision,
@@ -64,7 +64,7 @@ pub(crate) struct Head {
     pub(crate) digest: u64,
     pub(crate) deadline: u64,
     pub(crate) value_bytes: usize,
-    /// The handle of a separate value, or else that of the row's block.
+    /// The handle of a separate value, or else that of the tuple's block.
     pub(crate) handle: BlockHandle,
 }
 
@@ -136,12 +136,12 @@ impl RunHeads {
 
     /// Looks up a key in the block with this number and handle. `None`: the block has no heads.
     pub(crate) fn find(&self, number: usize, block: BlockHandle, key: &[u8]) -> Option<Lookup<Head>> {
-        let mut rows = take_counted(&mut self.start_of(number)?);
-        let Some(wanted) = key.strip_prefix(take_counted(&mut rows)) else { return Some(Lookup::Absent) };
-        while !rows.is_empty() {
-            let suffix_bytes = take_varint(&mut rows) as usize;
-            let field_bytes = usize::from(rows.get_u8());
-            let (suffix, rest) = rows.split_at(suffix_bytes);
+        let mut tuples = take_counted(&mut self.start_of(number)?);
+        let Some(wanted) = key.strip_prefix(take_counted(&mut tuples)) else { return Some(Lookup::Absent) };
+        while !tuples.is_empty() {
+            let suffix_bytes = take_varint(&mut tuples) as usize;
+            let field_bytes = usize::from(tuples.get_u8());
+            let (suffix, rest) = tuples.split_at(suffix_bytes);
             // Neighbours rarely end alike, and that check needs no call.
             if suffix.last() == wanted.last() && suffix == wanted {
                 return Some(if field_bytes == 0 {
@@ -150,7 +150,7 @@ impl RunHeads {
                     Lookup::Live(decode(rest, block))
                 });
             }
-            rows = &rest[field_bytes..];
+            tuples = &rest[field_bytes..];
         }
         Some(Lookup::Absent)
     }
@@ -163,8 +163,8 @@ impl RunHeads {
 }
 
 impl Head {
-    pub(crate) fn of(row: &Row<'_>, block: BlockHandle) -> Self {
-        let Row { create_revision, mod_revision, version, digest, deadline, value, .. } = *row;
+    pub(crate) fn of(tuple: &Tuple<'_>, block: BlockHandle) -> Self {
+        let Tuple { create_revision, mod_revision, version, digest, deadline, value, .. } = *tuple;
         let handle = value.reference().map_or(block, |reference| reference.handle());
         Self { create_revision, mod_revision, version, digest, deadline, value_bytes: value.length(), handle }
     }
@@ -178,35 +178,35 @@ fn encode(block: &Block, planted: Planted) -> Option<Vec<u8>> {
     encode_varint(prefix_bytes as u64, &mut out);
     out.extend_from_slice(&first[..prefix_bytes]);
     let mut stored_bytes = block.handle().length as usize;
-    for mut row in block.rows() {
+    for mut tuple in block.tuples() {
         if planted.is(PlantedBug::WrongHead) {
-            row.create_revision = row.mod_revision;
+            tuple.create_revision = tuple.mod_revision;
         }
-        encode_varint((row.key.len() - prefix_bytes) as u64, &mut out);
+        encode_varint((tuple.key.len() - prefix_bytes) as u64, &mut out);
         let length_at = out.len();
         out.push(0);
-        out.extend_from_slice(&row.key[prefix_bytes..]);
-        if !row.is_tombstone() {
+        out.extend_from_slice(&tuple.key[prefix_bytes..]);
+        if !tuple.is_tombstone() {
             let fields_at = out.len();
-            encode_fields(&row, &mut out);
+            encode_fields(&tuple, &mut out);
             out[length_at] = (out.len() - fields_at) as u8;
         }
-        stored_bytes += row.value.reference().map_or(0, |reference| reference.length as usize);
+        stored_bytes += tuple.value.reference().map_or(0, |reference| reference.length as usize);
     }
     (out.len() <= stored_bytes / BLOCK_SHARE_MAX).then_some(out)
 }
 
 /// Adds at most 76 bytes.
-fn encode_fields(row: &Row<'_>, out: &mut Vec<u8>) {
-    let reference = row.value.reference();
-    let flags = if row.deadline == NEVER { 0 } else { EXPIRES } | reference.map_or(0, |_| SEPARATE);
-    out.put_u64_le(row.digest);
-    encode_varint(row.mod_revision.0, out);
-    encode_varint(row.mod_revision.0 - row.create_revision.0, out);
-    encode_varint(row.version, out);
-    encode_varint((row.value.length() as u64) << FLAG_BITS | flags, out);
-    if row.deadline != NEVER {
-        encode_varint(row.deadline, out);
+fn encode_fields(tuple: &Tuple<'_>, out: &mut Vec<u8>) {
+    let reference = tuple.value.reference();
+    let flags = if tuple.deadline == NEVER { 0 } else { EXPIRES } | reference.map_or(0, |_| SEPARATE);
+    out.put_u64_le(tuple.digest);
+    encode_varint(tuple.mod_revision.0, out);
+    encode_varint(tuple.mod_revision.0 - tuple.create_revision.0, out);
+    encode_varint(tuple.version, out);
+    encode_varint((tuple.value.length() as u64) << FLAG_BITS | flags, out);
+    if tuple.deadline != NEVER {
+        encode_varint(tuple.deadline, out);
     }
     if let Some(reference) = reference {
         encode_varint(reference.id, out);

@@ -13,7 +13,7 @@
 //! | `memtable` | the sorted changes since the last flush |
 //! | [`table`], `run`, `counts`, `deadlines`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
-//! | `heads` | the rows of a run without their values, which spare writes the read of a block |
+//! | `heads` | the tuples of a run without their values, which spare writes the read of a block |
 //! | `frozen`, `merge`, `run_merge` | the input of a merge, its steps, and its loop |
 //! | `prefetch` | loading memory into the CPU's cache for several keys at a time |
 //! | `sums`, `digest` | the totals of a state, and the hash that replicas compare |

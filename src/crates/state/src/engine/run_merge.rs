@@ -20,7 +20,7 @@ use super::memtable::{Record, WARM_KEYS, warm_records};
 use super::run::RunFacts;
 use super::step::{MergeError, MergeStep};
 use super::sums::Sums;
-use super::table::{Block, BlockHandle, Data, Row, RowValue, TableId, TableMeta, TableWriter};
+use super::table::{Block, BlockHandle, Data, TableId, TableMeta, TableWriter, Tuple, TupleValue};
 use super::values::{Marks, Separator};
 
 /// The cost of an entry in a step's budget in addition to its key and inline value.
@@ -29,7 +29,7 @@ const ENTRY_COST_BYTES: usize = 64;
 /// The decisions of a state machine in a merge.
 pub(crate) trait Merger {
     /// Decides about the newest entry of a key. `delta` is the sum of the key's deltas in the input runs.
-    fn decide(&mut self, row: &Row<'_>, delta: i8, is_in_memory: bool) -> Fate;
+    fn decide(&mut self, tuple: &Tuple<'_>, delta: i8, is_in_memory: bool) -> Fate;
 
     /// Ends the entries. Returns the metadata of the state, and the pieces of its part of the trailer.
     fn finish(&mut self, writer: &mut TableWriter, counts: &Counts) -> Result<Ending, MergeError>;
@@ -191,16 +191,16 @@ impl RunMerge {
             let is_in_runs = in_runs.is_some_and(|other| in_memory.is_none_or(|(key, _)| key == other));
             // Of the entries with this key, the newest wins: that in memory, else that of the first run. The
             // others are still counted, so that `check_inputs` can prove that none was missed.
-            let mut newest = in_memory.map(|(key, record)| record.row(key));
+            let mut newest = in_memory.map(|(key, record)| record.tuple(key));
             let mut delta = 0_i8;
             for (block, at, of_run) in is_in_runs.then(|| self.cursor.heads()).into_iter().flatten() {
-                let row = block.row(at);
-                self.read = self.read.map(|read| read.plus(row.sums()));
-                (newest, delta) = (newest.or(Some(row)), delta.wrapping_add(of_run));
+                let tuple = block.tuple(at);
+                self.read = self.read.map(|read| read.plus(tuple.sums()));
+                (newest, delta) = (newest.or(Some(tuple)), delta.wrapping_add(of_run));
             }
-            let Some(row) = newest else { break None };
-            processed += ENTRY_COST_BYTES + row.key.len() + row.value.inline().map_or(0, <[u8]>::len);
-            self.output.push(row, delta, in_memory.map(|(_, record)| record))?;
+            let Some(tuple) = newest else { break None };
+            processed += ENTRY_COST_BYTES + tuple.key.len() + tuple.value.inline().map_or(0, <[u8]>::len);
+            self.output.push(tuple, delta, in_memory.map(|(_, record)| record))?;
             if is_in_runs {
                 self.cursor.advance();
             }
@@ -223,33 +223,33 @@ impl Output {
     }
 
     /// Writes the newest entry of a key unless it is obsolete. `record` is its place in a memtable.
-    fn push(&mut self, mut row: Row<'_>, delta: i8, record: Option<&Record>) -> Result<(), MergeError> {
+    fn push(&mut self, mut tuple: Tuple<'_>, delta: i8, record: Option<&Record>) -> Result<(), MergeError> {
         let planted = self.frozen.planted();
-        if planted.is(PlantedBug::NeededTombstoneDropped) && row.is_tombstone() {
+        if planted.is(PlantedBug::NeededTombstoneDropped) && tuple.is_tombstone() {
             return Ok(());
         }
         // A tombstone hides its key in older runs. Only a full merge leaves no such run.
-        if (row.is_tombstone() && self.frozen.is_full()) || self.is_lost(&row) {
+        if (tuple.is_tombstone() && self.frozen.is_full()) || self.is_lost(&tuple) {
             return Ok(());
         }
-        let fate = self.merger.decide(&row, delta, record.is_some());
+        let fate = self.merger.decide(&tuple, delta, record.is_some());
         if matches!(fate, Fate::Dropped) {
             return Ok(());
         }
         let separator = if matches!(fate, Fate::Inline) { None } else { self.separator.as_mut() };
-        let separated = separator.zip(row.value.inline()).filter(|(to, value)| to.takes(value));
+        let separated = separator.zip(tuple.value.inline()).filter(|(to, value)| to.takes(value));
         // No checksum of a block protects an entry in memory, and a moved value gets a new one. So corruption
         // has to be found now, before a file makes it look valid.
         if record.is_some() || separated.is_some() {
-            let hash = row.value.hash();
-            let computed = row.with_digest_of(hash);
-            if computed.digest != row.digest && !row.is_tombstone() {
-                return Err(MergeError { wanted: row.sums(), found: computed.sums() });
+            let hash = tuple.value.hash();
+            let computed = tuple.with_digest_of(hash);
+            if computed.digest != tuple.digest && !tuple.is_tombstone() {
+                return Err(MergeError { wanted: tuple.sums(), found: computed.sums() });
             }
-            row = computed;
+            tuple = computed;
             if let Some((separator, value)) = separated {
                 let reference = separator.push(value, hash);
-                row.value = RowValue::Separate(reference);
+                tuple.value = TupleValue::Separate(reference);
                 if let (Some(Record::Live(entry)), Fate::Live | Fate::Counted(_)) = (record, fate)
                     && let Data::Inline(value) = entry.data()
                 {
@@ -258,18 +258,18 @@ impl Output {
             }
         }
         // Only entries that reach the output are marked. A collection may free the values of the others.
-        if let (Some(marks), RowValue::Separate(reference)) = (&mut self.marks, &row.value) {
+        if let (Some(marks), TupleValue::Separate(reference)) = (&mut self.marks, &tuple.value) {
             marks.mark(reference);
         }
-        self.writer.push_row(&row);
+        self.writer.push_tuple(&tuple);
         if let Fate::Counted(delta) = fate {
             self.counts.push(self.writer.block_number(), delta);
         }
         Ok(())
     }
 
-    fn is_lost(&self, row: &Row<'_>) -> bool {
-        let Some(id) = row.value.reference().map(|reference| reference.id) else { return false };
+    fn is_lost(&self, tuple: &Tuple<'_>) -> bool {
+        let Some(id) = tuple.value.reference().map(|reference| reference.id) else { return false };
         let lost = self.lost_values.get(self.lost_values.partition_point(|ids| ids.end <= id));
         lost.is_some_and(|ids| ids.contains(&id))
     }

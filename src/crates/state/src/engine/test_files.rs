@@ -142,7 +142,7 @@ impl TestFiles {
         for handle in (0..index.blocks()).map(|number| index.handle(number)) {
             let bytes = file.slice(handle.offset as usize..).slice(..handle.length as usize);
             let block = Block::decode(handle, bytes).expect("the table is intact");
-            assert!(index.footer().is_packed() || block.rows().all(|row| row.has_its_digest()));
+            assert!(index.footer().is_packed() || block.tuples().all(|tuple| tuple.has_its_digest()));
             if !index.footer().is_packed() {
                 self.heads.entry(salt).or_default().borrow_mut().push(&block, Planted::NONE);
             }

@@ -24,7 +24,7 @@ use super::layers::LayerItem;
 use super::query::ReadOutcomes;
 use crate::engine::heads::Head;
 use crate::engine::memtable::EntryView;
-use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex};
+use crate::engine::table::{Block, BlockHandle, Data, TableIndex, Tuple};
 
 /// A longer block has a large value inline.
 pub(super) const BLOCK_BYTES_MAX: usize = 32 << 10;
@@ -212,10 +212,10 @@ pub(super) enum Needed {
 
 impl TableEntry {
     /// Copies the needed part of an entry from its block. A separate value has to be [loaded](Self::load).
-    pub(super) fn new(key: Bytes, block: &Block, row: &Row<'_>, needed: Needed) -> Self {
-        let mut entry = Self::of_head(key, Head::of(row, block.handle()));
+    pub(super) fn new(key: Bytes, block: &Block, tuple: &Tuple<'_>, needed: Needed) -> Self {
+        let mut entry = Self::of_head(key, Head::of(tuple, block.handle()));
         if needed == Needed::Whole
-            && let Data::Inline(value) = block.detached(row.value)
+            && let Data::Inline(value) = block.detached(tuple.value)
         {
             entry.value = Some(value);
         }
@@ -227,9 +227,9 @@ impl TableEntry {
     }
 
     /// An entry that does not pin its block. A large value has to be [loaded](Self::load).
-    pub(super) fn of_large_block(key: Bytes, block: &Block, row: &Row<'_>) -> Self {
-        let needed = if row.value.length() >= BLOCK_BYTES_MAX / 2 { Needed::Head } else { Needed::Whole };
-        Self::new(key, block, row, needed)
+    pub(super) fn of_large_block(key: Bytes, block: &Block, tuple: &Tuple<'_>) -> Self {
+        let needed = if tuple.value.length() >= BLOCK_BYTES_MAX / 2 { Needed::Head } else { Needed::Whole };
+        Self::new(key, block, tuple, needed)
     }
 
     pub(super) fn value_bytes(&self) -> usize {
@@ -258,8 +258,8 @@ impl TableEntry {
             self.value = Some(block.value().clone());
         } else {
             // Only a lost index yields a block without the key, and the driver checks for that.
-            let row = block.row(block.position(&self.key).ok_or(handle)?);
-            *self = Self::new(self.key.clone(), &block, &row, Needed::Whole);
+            let tuple = block.tuple(block.position(&self.key).ok_or(handle)?);
+            *self = Self::new(self.key.clone(), &block, &tuple, Needed::Whole);
         }
         Ok(())
     }

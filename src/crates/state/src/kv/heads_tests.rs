@@ -1,4 +1,4 @@
-//! Heads equal their rows, and only the writes that use a value load anything. The cache is always empty.
+//! Heads equal their tuples, and only the writes that use a value load anything. The cache is always empty.
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
@@ -125,7 +125,7 @@ fn random_key(number: usize) -> String {
 }
 
 #[test]
-fn a_head_takes_a_few_bytes_beside_its_key_and_short_rows_with_long_keys_get_none() {
+fn a_head_takes_a_few_bytes_beside_its_key_and_short_tuples_with_long_keys_get_none() {
     let cost = |shard: Shard| shard.files.heads[&0].borrow().memory_bytes() / KEYS;
     assert!((15..28).contains(&cost(filled(|number| format!("user/{number:012}"), 256))));
     assert!((48..62).contains(&cost(filled(random_key, 256))));
@@ -133,7 +133,7 @@ fn a_head_takes_a_few_bytes_beside_its_key_and_short_rows_with_long_keys_get_non
 }
 
 #[test]
-fn truncated_heads_still_equal_their_rows_and_can_be_completed() {
+fn truncated_heads_still_equal_their_tuples_and_can_be_completed() {
     let shard = filled(random_key, 256);
     let (index, mut heads) = (shard.state.runs()[0].index(), shard.files.heads[&0].borrow_mut());
     for bytes_max in [200_000, 0] {
@@ -146,9 +146,9 @@ fn truncated_heads_still_equal_their_rows_and_can_be_completed() {
                 assert!(heads.push(&block, Default::default()));
             }
             let find = |key: &[u8]| heads.find(number, block.handle(), key);
-            for row in block.rows() {
-                assert_eq!(find(row.key), Some(Lookup::Live(Head::of(&row, block.handle()))));
-                assert_eq!(find(&row.key[..35]), Some(Lookup::Absent));
+            for tuple in block.tuples() {
+                assert_eq!(find(tuple.key), Some(Lookup::Live(Head::of(&tuple, block.handle()))));
+                assert_eq!(find(&tuple.key[..35]), Some(Lookup::Absent));
             }
         }
     }

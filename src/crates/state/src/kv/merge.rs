@@ -10,7 +10,7 @@ use crate::engine::counts::Counts;
 use crate::engine::deadlines::Expiry;
 use crate::engine::memtable::Memtable;
 use crate::engine::run_merge::{Ending, Fate, Merger};
-use crate::engine::table::{Row, TableMeta, TableWriter};
+use crate::engine::table::{TableMeta, TableWriter, Tuple};
 use crate::engine::{Frozen, FrozenContent, MergeError, digest};
 
 /// A frozen state.
@@ -60,7 +60,7 @@ struct KeepAll {
 }
 
 impl Merger for KeepAll {
-    fn decide(&mut self, _: &Row<'_>, _: i8, _: bool) -> Fate {
+    fn decide(&mut self, _: &Tuple<'_>, _: i8, _: bool) -> Fate {
         Fate::Live
     }
 

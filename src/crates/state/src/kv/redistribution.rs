@@ -16,7 +16,7 @@ use super::codec::put_sessions_header;
 use crate::engine::cursor::{Fetched, RunCursor};
 use crate::engine::run::RunFacts;
 use crate::engine::table::{
-    Block, BlockHandle, Row, RowValue, TableId, TableMeta, TableWriter, VALUE_ID_LIMIT,
+    Block, BlockHandle, TableId, TableMeta, TableWriter, Tuple, TupleValue, VALUE_ID_LIMIT,
 };
 use crate::engine::values::{Separation, Separator};
 use crate::engine::{FileChunk, MergeError, NEVER, RestoredAt, Run, Sums, digest};
@@ -43,18 +43,18 @@ pub struct LiveEntry {
 
 impl LiveEntry {
     #[must_use]
-    pub fn row(&self) -> Row<'_> {
-        self.block.row(self.at)
+    pub fn tuple(&self) -> Tuple<'_> {
+        self.block.tuple(self.at)
     }
 
-    /// The row for its new shard.
+    /// The tuple for its new shard.
     #[must_use]
-    pub fn rebased(&self) -> Row<'_> {
-        let row = self.row();
-        if row.deadline == NEVER {
-            row
+    pub fn rebased(&self) -> Tuple<'_> {
+        let tuple = self.tuple();
+        if tuple.deadline == NEVER {
+            tuple
         } else {
-            row.with_deadline(row.deadline.saturating_sub(self.clock_ms))
+            tuple.with_deadline(tuple.deadline.saturating_sub(self.clock_ms))
         }
     }
 }
@@ -121,7 +121,7 @@ impl<E, R: FnMut(usize, BlockHandle) -> Result<Block, E>> LiveEntries<R> {
             let Some((block, at)) = cursor.head() else { return Ok(None) };
             let entry = LiveEntry { input, block: block.clone(), at, clock_ms: *clock_ms };
             cursor.advance();
-            if !entry.row().is_tombstone() {
+            if !entry.tuple().is_tombstone() {
                 return Ok(Some(entry));
             }
         }
@@ -153,11 +153,11 @@ impl ShardWriter {
 
     /// Adds an entry with a higher key than all before. If its value is separate, `stored` has the bytes of
     /// its record in the old value file. All output must have been taken.
-    pub fn push(&mut self, mut row: Row<'_>, stored: &[u8]) {
-        if let RowValue::Separate(reference) = &mut row.value {
+    pub fn push(&mut self, mut tuple: Tuple<'_>, stored: &[u8]) {
+        if let TupleValue::Separate(reference) = &mut tuple.value {
             reference.id = self.values.push_stored(stored, reference.length, reference.hash);
         }
-        self.run.push_row(&row);
+        self.run.push_tuple(&tuple);
     }
 
     /// Ends the entries. All output must have been taken, and the rest is available afterwards.

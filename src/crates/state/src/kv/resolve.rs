@@ -37,7 +37,7 @@ use crate::engine::BlockSource;
 use crate::engine::cursor::Fetched;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
-use crate::engine::table::{Block, BlockHandle, Row, TableIndex};
+use crate::engine::table::{Block, BlockHandle, TableIndex, Tuple};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
 /// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
@@ -231,7 +231,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         }
     }
 
-    /// Copies the rows of Gets straight into their answer. `None`: there are other reads, or long values.
+    /// Copies the tuples of Gets straight into their answer. `None`: there are other reads, or long values.
     fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
         let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
         for read in reads {
@@ -241,24 +241,24 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         let records: Vec<_> = keys.iter().map(|(key, _)| store.in_memory(key)).collect();
         let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
         let found = match Search::new(&keys, open).run(store, self.steps.as_deref_mut(), self.source) {
-            Ok(search) if search.entries.is_empty() => search.rows,
+            Ok(search) if search.entries.is_empty() => search.tuples,
             Ok(_) => return None,
             Err(missing) => return Some(Resolved::Missing(missing)),
         };
-        let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
+        let (mut meter, mut tuples) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
         for (((key, _), record), found) in keys.iter().zip(records).zip(&found) {
-            let row = match record {
-                Some(record) => record.view().map(|_| record.row(key)),
-                None => found.as_ref().map(|(block, at)| block.row(*at)),
+            let tuple = match record {
+                Some(record) => record.view().map(|_| record.tuple(key)),
+                None => found.as_ref().map(|(block, at)| block.tuple(*at)),
             };
-            let row = row.filter(|row| !store.has_passed(row.deadline));
-            if !meter.admits_get(key, row.map_or(0, |row| row.value.length())) {
+            let tuple = tuple.filter(|tuple| !store.has_passed(tuple.deadline));
+            if !meter.admits_get(key, tuple.map_or(0, |tuple| tuple.value.length())) {
                 break;
             }
-            rows.push(row);
+            tuples.push(tuple);
         }
         let mut base = self.base();
-        base.outcomes = Some(ReadOutcomes::of_rows(&rows)?);
+        base.outcomes = Some(ReadOutcomes::of_tuples(&tuples)?);
         Some(Resolved::Done(base))
     }
 
@@ -371,7 +371,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         }
     }
 
-    /// Finds the rows of keys.
+    /// Finds the tuples of keys.
     fn keys(&mut self, mut keys: Vec<(&Bytes, Needed)>) -> Result<Base, Vec<BlockHandle>> {
         keys.retain(|(key, _)| !self.store.runs().is_empty() && !self.store.hides(key));
         // `Needed::Whole` comes first, and stays.
@@ -380,8 +380,9 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         let search = Search::new(&keys, (0..keys.len()).collect());
         let search = search.run(self.store, self.steps.as_deref_mut(), self.source)?;
         let mut entries = Vec::with_capacity(keys.len());
-        for (&(key, needed), found) in keys.iter().zip(search.rows) {
-            let entry = found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed));
+        for (&(key, needed), found) in keys.iter().zip(search.tuples) {
+            let entry =
+                found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.tuple(at), needed));
             entries.push((key.clone(), entry));
         }
         for (number, entry) in search.entries {
@@ -459,11 +460,11 @@ impl ScanRun {
         let end = Some(&page.end[..]).filter(|end| !end.is_empty());
         while cursor.fill(&start, end, |index, number| self.fetch(index, number, page, store, source)) {
             let (block, at) = cursor.head()?;
-            let row = block.row(at);
-            if self.take(&row, page, store, block) {
+            let tuple = block.tuple(at);
+            if self.take(&tuple, page, store, block) {
                 return None;
             }
-            row.key.clone_into(&mut next);
+            tuple.key.clone_into(&mut next);
             next.push(0);
             cursor.advance();
         }
@@ -501,27 +502,27 @@ impl ScanRun {
     }
 
     /// Adds an entry unless it is deleted, expired or hidden. Returns whether the page ends before it.
-    fn take(&mut self, row: &Row<'_>, page: &Page<'_>, store: &Store, block: &Block) -> bool {
-        if page.is_beyond(row.key) {
+    fn take(&mut self, tuple: &Tuple<'_>, page: &Page<'_>, store: &Store, block: &Block) -> bool {
+        if page.is_beyond(tuple.key) {
             return true;
         }
         let (value_bytes, needed) = match page.keys {
             ScanKeys::KeysOnly => (0, Needed::Head),
-            ScanKeys::Whole => (row.value.length(), Needed::Whole),
+            ScanKeys::Whole => (tuple.value.length(), Needed::Whole),
         };
-        let bytes = self.bytes + ANSWER_ENTRY_OVERHEAD_BYTES + row.key.len() + value_bytes;
+        let bytes = self.bytes + ANSWER_ENTRY_OVERHEAD_BYTES + tuple.key.len() + value_bytes;
         let gathered = self.span.len();
         let is_full = gathered > 0 && (gathered >= page.keys_max || bytes > page.bytes_max);
         if is_full || self.visited >= RUN_VISITED_MAX {
-            self.span.end_before(row.key);
+            self.span.end_before(tuple.key);
             return true;
         }
         self.visited += 1;
-        if !row.is_tombstone() && !store.has_passed(row.deadline) && !store.hides(row.key) {
+        if !tuple.is_tombstone() && !store.has_passed(tuple.deadline) && !store.hides(tuple.key) {
             self.bytes = bytes;
-            self.span.push(TableEntry::new(Bytes::copy_from_slice(row.key), block, row, needed));
+            self.span.push(TableEntry::new(Bytes::copy_from_slice(tuple.key), block, tuple, needed));
         }
-        self.span.tombstones += usize::from(row.is_tombstone());
+        self.span.tombstones += usize::from(tuple.is_tombstone());
         false
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the rows of keys in the runs, newest first: by filter and index, then in the heads or in the block.
+//! Finds the tuples of keys in the runs, newest first: by filter and index, then in the heads or in the block.
 
 use bytes::Bytes;
 
@@ -27,8 +27,8 @@ pub(super) fn find(
             None => {}
         }
         let block = cached(handle, needed, source)?;
-        if let Some(row) = block.position(key).map(|at| block.row(at)) {
-            return Ok((!row.is_tombstone()).then(|| TableEntry::new(key.clone(), &block, &row, needed)));
+        if let Some(tuple) = block.position(key).map(|at| block.tuple(at)) {
+            return Ok((!tuple.is_tombstone()).then(|| TableEntry::new(key.clone(), &block, &tuple, needed)));
         }
     }
     Ok(None)
@@ -54,8 +54,8 @@ pub(super) struct Search<'a> {
     keys: &'a [(&'a Bytes, Needed)],
     /// The numbers of the keys that no run has decided yet.
     open: Vec<usize>,
-    /// For each live key that was found in a small block: that block, and the number of its row.
-    pub(super) rows: Vec<Option<(Block, usize)>>,
+    /// For each live key that was found in a small block: that block, and the number of its tuple.
+    pub(super) tuples: Vec<Option<(Block, usize)>>,
     /// The other live keys, by their numbers.
     pub(super) entries: Vec<(usize, TableEntry)>,
     missing: Vec<BlockHandle>,
@@ -69,7 +69,7 @@ impl<'a> Search<'a> {
     /// A search for the keys with the numbers in `open`.
     pub(super) fn new(keys: &'a [(&'a Bytes, Needed)], open: Vec<usize>) -> Self {
         let (entries, missing, missing_large) = Default::default();
-        Self { keys, open, rows: vec![None; keys.len()], entries, missing, missing_large }
+        Self { keys, open, tuples: vec![None; keys.len()], entries, missing, missing_large }
     }
 
     /// Searches all runs. Fails with the blocks to load; with `steps`, only a few of them are large.
@@ -158,7 +158,7 @@ impl<'a> Search<'a> {
         Block::warm(blocks.iter().map(|(number, block)| (block, &self.keys[*number].0[..])));
         for (number, block) in blocks {
             match block.position(self.keys[number].0) {
-                Some(at) => self.rows[number] = (!block.row(at).is_tombstone()).then_some((block, at)),
+                Some(at) => self.tuples[number] = (!block.tuple(at).is_tombstone()).then_some((block, at)),
                 None => self.open.push(number),
             }
         }

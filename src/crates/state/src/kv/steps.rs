@@ -4,7 +4,7 @@
 //! result of the comparison, or the successor of the value. The driver then releases the value, and loads the
 //! next ones. A restored run has its large values inline, so its blocks are treated in the same way.
 //!
-//! Invariant: rows and comparisons are kept under the handles of their sources. So they stay true if the
+//! Invariant: tuples and comparisons are kept under the handles of their sources. So they stay true if the
 //! state changes between two steps of a query.
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ pub struct Steps {
 
 #[derive(Default)]
 struct Results {
-    rows: BTreeMap<(BlockHandle, Bytes), Lookup<TableEntry>>,
+    tuples: BTreeMap<(BlockHandle, Bytes), Lookup<TableEntry>>,
     /// By the number of the condition.
     compared: BTreeMap<(BlockHandle, usize), bool>,
     /// By key alone, because no other command runs meanwhile.
@@ -87,18 +87,18 @@ impl Steps {
         key: &[u8],
         source: &mut impl BlockSource,
     ) -> Option<Lookup<TableEntry>> {
-        let rows = &mut self.results.get_or_insert_default().rows;
+        let tuples = &mut self.results.get_or_insert_default().tuples;
         let place = (handle, Bytes::copy_from_slice(key));
-        if let Some(known) = rows.get(&place) {
+        if let Some(known) = tuples.get(&place) {
             return Some(known.clone());
         }
         let block = source.block(&handle)?;
-        let found = match block.position(key).map(|at| block.row(at)) {
+        let found = match block.position(key).map(|at| block.tuple(at)) {
             None => Lookup::Absent,
-            Some(row) if row.is_tombstone() => Lookup::Deleted,
-            Some(row) => Lookup::Live(TableEntry::of_large_block(place.1.clone(), &block, &row)),
+            Some(tuple) if tuple.is_tombstone() => Lookup::Deleted,
+            Some(tuple) => Lookup::Live(TableEntry::of_large_block(place.1.clone(), &block, &tuple)),
         };
-        rows.insert(place, found.clone());
+        tuples.insert(place, found.clone());
         Some(found)
     }
 

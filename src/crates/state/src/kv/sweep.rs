@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Each row of a run is a candidate at most once. So the work follows the expiring writes and their merges,
+//! - Each tuple of a run is a candidate at most once. So the work follows the expiring writes and their merges,
 //!   whatever the number of other keys.
 //! - The search relies on its lists being applied. The leader starts a new one in each term.
 
@@ -102,7 +102,7 @@ impl Sweep {
         }
         let mut records = store.layers.active.iter_from(&self.memory_from);
         for (key, record) in records.by_ref().take(MEMORY_KEYS_MAX) {
-            if store.has_passed(record.row(key).deadline) {
+            if store.has_passed(record.tuple(key).deadline) {
                 self.candidates.push(key);
             }
             if self.candidates.is_full() {
@@ -161,11 +161,11 @@ impl Candidates {
     fn visit(&mut self, block: &Block, visit: Visit, now: u32) -> Option<Visit> {
         self.block_bytes += block.handle().length as usize;
         let mut next = NEVER;
-        for row in block.rows() {
-            if second_of(row.deadline) > now {
-                next = next.min(row.deadline);
-            } else if second_of(row.deadline) >= visit.from {
-                self.push(row.key);
+        for tuple in block.tuples() {
+            if second_of(tuple.deadline) > now {
+                next = next.min(tuple.deadline);
+            } else if second_of(tuple.deadline) >= visit.from {
+                self.push(tuple.key);
             }
         }
         let from = second_of(next);

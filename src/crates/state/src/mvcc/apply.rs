@@ -341,7 +341,7 @@ fn prefetch_key(reader: &mut Reader<'_>, key: &[u8], put: Option<&Put>) {
     let needs_value = put.is_some_and(|put| put.value.is_none() || (put.wants_previous && reader.has_caller));
     if let Ok(Some(found)) = reader.get(&current_key(key))
         && needs_value
-        && let Some(reference) = found.row().value.reference()
+        && let Some(reference) = found.tuple().value.reference()
     {
         drop(reader.value(&reference));
     }

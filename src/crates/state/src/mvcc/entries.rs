@@ -22,7 +22,7 @@ use super::answer::KeyValue;
 use super::request::{LeaseId, Position};
 use crate::engine::NEVER;
 use crate::engine::Sums;
-use crate::engine::table::{Data, EntryRef, Row, RowValue, ValueRef};
+use crate::engine::table::{Data, EntryRef, Tuple, TupleValue, ValueRef};
 
 // The first byte of an internal key.
 pub(super) const CURRENT: u8 = 0;
@@ -107,7 +107,7 @@ pub(super) fn set_after(next: &mut Vec<u8>, key: &[u8]) {
 }
 
 /// Whether no read at or after `compacted` needs an entry.
-pub(super) fn is_compacted(entry: &Row<'_>, compacted: Revision) -> bool {
+pub(super) fn is_compacted(entry: &Tuple<'_>, compacted: Revision) -> bool {
     match entry.key.first() {
         Some(&HISTORY) => ended_at(entry.key) <= compacted,
         Some(&CHANGE) => entry.mod_revision < compacted,
@@ -116,7 +116,7 @@ pub(super) fn is_compacted(entry: &Row<'_>, compacted: Revision) -> bool {
 }
 
 /// The lease in the value of a current or history entry.
-pub(super) fn lease_of(data: RowValue<'_>) -> LeaseId {
+pub(super) fn lease_of(data: TupleValue<'_>) -> LeaseId {
     LeaseId(i64::from_le_bytes(data.prefix()))
 }
 
@@ -140,16 +140,16 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// The numbers of `row` with this value.
-    pub(super) fn of(row: &Row<'_>, data: Data) -> Self {
-        let Row { create_revision, mod_revision, version, .. } = *row;
+    /// The numbers of `tuple` with this value.
+    pub(super) fn of(tuple: &Tuple<'_>, data: Data) -> Self {
+        let Tuple { create_revision, mod_revision, version, .. } = *tuple;
         Self { data, create_revision, mod_revision, version }
     }
 
     /// Its entry under an internal key, with the digest. `hash` is that of its value.
-    pub(super) fn row<'a>(&'a self, key: &'a [u8], hash: u64) -> Row<'a> {
+    pub(super) fn tuple<'a>(&'a self, key: &'a [u8], hash: u64) -> Tuple<'a> {
         let Self { create_revision, mod_revision, version, .. } = *self;
-        Row {
+        Tuple {
             key,
             value: self.data.view(),
             create_revision,
@@ -230,7 +230,7 @@ pub(super) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn decode(entry: &Row<'a>) -> Option<Self> {
+    pub(super) fn decode(entry: &Tuple<'a>) -> Option<Self> {
         let (effect, mut key) = entry.value.inline()?.split_first()?;
         let effect = *[Effect::Created, Effect::Replaced, Effect::Deleted].get(usize::from(*effect))?;
         let mut checkpoint = None;
@@ -290,17 +290,17 @@ pub struct Described {
 /// Decodes an entry of a table of the keyspace. `None` if it is malformed.
 #[must_use]
 pub fn describe(entry: &EntryRef<'_>) -> Option<Described> {
-    describe_row(&Row::from(*entry))
+    describe_tuple(&Tuple::from(*entry))
 }
 
 /// The same for an entry whose value may be separate. Such a value is empty in the result.
 #[must_use]
-pub fn describe_row(entry: &Row<'_>) -> Option<Described> {
+pub fn describe_tuple(entry: &Tuple<'_>) -> Option<Described> {
     let bare = |key: &[u8]| KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
     let whole = |key: Vec<u8>| {
         let data = match entry.value {
-            RowValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
-            RowValue::Separate(reference) => Data::Separate(reference),
+            TupleValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
+            TupleValue::Separate(reference) => Data::Separate(reference),
         };
         (entry.value.length() >= LEASE_BYTES).then(|| Version::of(entry, data).into_key_value(key.into()).0)
     };

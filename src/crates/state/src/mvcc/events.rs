@@ -150,7 +150,7 @@ impl EventsRun {
                 self.page.next = from.max(Position { revision: end, sub: 0 });
                 break;
             };
-            let Some(change) = Change::decode(&found.row()) else { continue };
+            let Some(change) = Change::decode(&found.tuple()) else { continue };
             let event = self.event(reader, query, &change);
             if event.is_err() {
                 self.look_ahead(reader, query, &mut cursor);
@@ -199,7 +199,7 @@ impl EventsRun {
     fn look_ahead<'a>(&self, reader: &mut Reader<'a>, query: &EventsQuery, cursor: &mut Cursor<'a, '_>) {
         for _ in 0..LOOK_AHEAD {
             let Ok(Some(found)) = cursor.next(reader) else { return };
-            if let Some(change) = Change::decode(&found.row()) {
+            if let Some(change) = Change::decode(&found.tuple()) {
                 drop(self.event(reader, query, &change));
             }
         }

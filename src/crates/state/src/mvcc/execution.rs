@@ -20,7 +20,7 @@ use super::reader::{Reader, Stop};
 use super::request::{Command, Compare, DeleteRange, LeaseId, Op, Operand, Put, Range, Relation, Txn};
 use super::scan::Scan;
 use super::selection::AnswerWeight;
-use crate::engine::table::Row;
+use crate::engine::table::Tuple;
 
 /// The progress of a command or a query.
 pub(super) struct Execution {
@@ -159,7 +159,7 @@ impl Execution {
         let mut all_hold = true;
         self.step.scan.loads_values = matches!(compare.operand, Operand::Value(_));
         self.step.scan.keys(reader, &compare.keys, self.revision, &mut self.meter, |visit, meter| {
-            let entry = visit.row();
+            let entry = visit.tuple();
             meter.visit(visit.key, entry.value.length())?;
             self.step.keys += 1;
             all_hold = holds(compare, Some(entry));
@@ -241,7 +241,7 @@ impl Execution {
         plan.index_puts();
         step.scan.keys(reader, &delete.keys, self.revision, meter, |visit, meter| {
             if plan.hides(visit.key) {
-                meter.visit(visit.key, visit.row().value.length())?;
+                meter.visit(visit.key, visit.tuple().value.length())?;
                 return Ok(ControlFlow::Continue(0));
             }
             if delete.wants_previous {
@@ -255,10 +255,10 @@ impl Execution {
             if delete.keys.end.is_empty() {
                 plan.push(Write::of_delete(visit.key, visit.version()));
             } else {
-                plan.push_or_count(visit.key, visit.row().value.length(), || visit.version());
+                plan.push_or_count(visit.key, visit.tuple().value.length(), || visit.version());
             }
             plan.check_size()?;
-            Ok(ControlFlow::Continue(visit.row().value.inline().map_or(0, <[u8]>::len)))
+            Ok(ControlFlow::Continue(visit.tuple().value.inline().map_or(0, <[u8]>::len)))
         })?;
         weight.add(ITEM_BYTES)?;
         if step.keys > 0 {
@@ -272,8 +272,8 @@ impl Execution {
     pub(super) fn revoke(&mut self, reader: &mut Reader<'_>, lease: LeaseId) -> Result<(), Stop> {
         self.step.scan.attached(reader, lease, |reader, key| {
             if let Some(found) = reader.get(&current_key(key))? {
-                reader.spend(found.row().value.inline().map_or(0, <[u8]>::len));
-                self.plan.push_or_count(key, found.row().value.length(), || found.version());
+                reader.spend(found.tuple().value.inline().map_or(0, <[u8]>::len));
+                self.plan.push_or_count(key, found.tuple().value.length(), || found.version());
             }
             Ok(())
         })?;
@@ -308,8 +308,8 @@ fn single_key(op: &Op) -> Option<&[u8]> {
 }
 
 /// Whether a version, or a missing key, meets a condition.
-fn holds(compare: &Compare, entry: Option<Row<'_>>) -> bool {
-    let number = |field: fn(Row<'_>) -> u64| entry.map_or(0, field).cast_signed();
+fn holds(compare: &Compare, entry: Option<Tuple<'_>>) -> bool {
+    let number = |field: fn(Tuple<'_>) -> u64| entry.map_or(0, field).cast_signed();
     let order = match (&compare.operand, entry) {
         (Operand::Version(operand), _) => number(|entry| entry.version).cmp(operand),
         (Operand::Create(operand), _) => number(|entry| entry.create_revision.0).cmp(operand),

@@ -48,8 +48,8 @@ impl Memory {
 }
 
 fn record_of(key: &[u8], version: &Version, hash: u64) -> (Record, Sums) {
-    let row = version.row(key, hash);
-    (Record::Live(Entry::shared(&row, version.data.clone())), row.sums())
+    let tuple = version.tuple(key, hash);
+    (Record::Live(Entry::shared(&tuple, version.data.clone())), tuple.sums())
 }
 
 impl MemoryLayer for Memory {

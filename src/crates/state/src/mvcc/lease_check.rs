@@ -91,7 +91,7 @@ impl LeaseCheck {
         let end = attachments_end(lease);
         let mut cursor = LiveCursor::new(reader, &start, &end);
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.row();
+            let entry = found.tuple();
             let key = attached_key(entry.key);
             if permitted.contains(key) {
                 key.clone_into(&mut self.next);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::answer::KeyValue;
 use super::entries::{Version, client_value, lease_of, value_length};
 use super::reader::{Reader, Stop};
-use crate::engine::table::{Row, ValueRef};
+use crate::engine::table::{Tuple, ValueRef};
 
 /// A key of an answer or of an event.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,8 +27,8 @@ impl Version {
 
 impl Item {
     /// The key of a current or history entry with an empty value.
-    pub(super) fn without_value(key: Bytes, row: &Row<'_>) -> Self {
-        let (Row { create_revision, mod_revision, version, .. }, lease) = (*row, lease_of(row.value));
+    pub(super) fn without_value(key: Bytes, tuple: &Tuple<'_>) -> Self {
+        let (Tuple { create_revision, mod_revision, version, .. }, lease) = (*tuple, lease_of(tuple.value));
         Self {
             kv: KeyValue { key, value: Bytes::new(), create_revision, mod_revision, version, lease },
             pending: None,

@@ -17,7 +17,7 @@ use super::table::encode_trailer;
 use crate::engine::counts::Counts;
 use crate::engine::memtable::Memtable;
 use crate::engine::run_merge::{Ending, Fate, Merger};
-use crate::engine::table::{Row, RowValue, TableMeta, TableWriter};
+use crate::engine::table::{TableMeta, TableWriter, Tuple, TupleValue};
 use crate::engine::{Frozen, FrozenContent, MergeError, Sums};
 
 /// A frozen state.
@@ -77,22 +77,22 @@ struct Filter {
 }
 
 impl Merger for Filter {
-    fn decide(&mut self, row: &Row<'_>, delta: i8, is_in_memory: bool) -> Fate {
-        let Some(key) = live_key(row.key) else {
-            return match row.key.first() {
-                _ if self.salvage.is_some() || is_compacted(row, self.snapshot.compacted) => Fate::Dropped,
+    fn decide(&mut self, tuple: &Tuple<'_>, delta: i8, is_in_memory: bool) -> Fate {
+        let Some(key) = live_key(tuple.key) else {
+            return match tuple.key.first() {
+                _ if self.salvage.is_some() || is_compacted(tuple, self.snapshot.compacted) => Fate::Dropped,
                 Some(&CHANGE) => Fate::Inline,
                 _ => Fate::History,
             };
         };
         let delta =
-            delta.wrapping_add(if is_in_memory { self.snapshot.memory.tally.get(row.key) } else { 0 });
+            delta.wrapping_add(if is_in_memory { self.snapshot.memory.tally.get(tuple.key) } else { 0 });
         // Such a key was created in the merged runs, so no older one has it.
-        if row.is_tombstone() && delta == 0 {
+        if tuple.is_tombstone() && delta == 0 {
             return Fate::Dropped;
         }
         if let Some(salvage) = &mut self.salvage {
-            salvage.add(key, row.value);
+            salvage.add(key, tuple.value);
         }
         Fate::Counted(delta)
     }
@@ -125,7 +125,7 @@ impl Salvage {
         Self { ledger, attachments: BTreeSet::new() }
     }
 
-    fn add(&mut self, key: &[u8], data: RowValue<'_>) {
+    fn add(&mut self, key: &[u8], data: TupleValue<'_>) {
         self.ledger.keys += 1;
         let lease = lease_of(data);
         if lease != LeaseId::NONE {
@@ -139,7 +139,7 @@ impl Salvage {
 
     fn finish(self, writer: &mut TableWriter) -> Ledger {
         for key in &self.attachments {
-            writer.push_row(&Row::marker(key, Revision(1)).with_digest());
+            writer.push_tuple(&Tuple::marker(key, Revision(1)).with_digest());
         }
         Ledger { live: writer.sums(), ..self.ledger }
     }

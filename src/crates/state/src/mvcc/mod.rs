@@ -80,7 +80,7 @@ mod tests;
 
 pub use answer::{Answer, Event, EventKind, Events, KeyValue, OpResult, Ranged, Refusal, TxnResult};
 pub use codec::{decode_outcome, encode_outcome};
-pub use entries::{Described, describe, describe_row, live_key, value_length};
+pub use entries::{Described, describe, describe_tuple, live_key, value_length};
 #[doc(hidden)]
 pub(crate) use key_set::End;
 pub use key_set::KeySet;

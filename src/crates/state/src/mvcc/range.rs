@@ -151,7 +151,7 @@ impl RangeRun {
                     // The work for a key depends on the length of its value.
                     self.scan.ignores_versions = !meter.has_limit();
                     self.scan.keys(reader, keys, revision, meter, |visit, meter| {
-                        view.visit(visit.key, visit.row().value.length(), meter)?;
+                        view.visit(visit.key, visit.tuple().value.length(), meter)?;
                         self.count += 1;
                         Ok(ControlFlow::Continue(0))
                     })?;
@@ -218,7 +218,7 @@ impl RangeRun {
         let ends_at_limit = range.sort == Sort::default() && range.limit > 0 && !view.visits_all;
         let keys = self.last_keys.as_ref().unwrap_or(&range.keys);
         let is_complete = self.scan.keys(reader, keys, view.revision, meter, |visit, meter| {
-            let (key, entry) = (visit.key, visit.row());
+            let (key, entry) = (visit.key, visit.tuple());
             view.visit(key, entry.value.length(), meter)?;
             let is_hidden = view.plan.is_some_and(|plan| plan.hides(key));
             self.count += u64::from(!is_hidden);

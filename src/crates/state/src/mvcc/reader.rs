@@ -21,7 +21,7 @@ use super::request::Position;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
 use crate::engine::memtable::Record;
-use crate::engine::table::{Block, BlockHandle, Data, Place, Row, ValueRef};
+use crate::engine::table::{Block, BlockHandle, Data, Place, Tuple, ValueRef};
 use crate::engine::{BlockSource, Run};
 
 /// The budget of one call, in units of about a nanosecond. A copied byte costs one unit.
@@ -61,10 +61,10 @@ pub(super) enum Found<'a> {
 }
 
 impl Found<'_> {
-    pub(super) fn row(&self) -> Row<'_> {
+    pub(super) fn tuple(&self) -> Tuple<'_> {
         match self {
-            Self::Memory(key, record) => record.row(key),
-            Self::Table(block, at) => block.row(*at),
+            Self::Memory(key, record) => record.tuple(key),
+            Self::Table(block, at) => block.tuple(*at),
         }
     }
 
@@ -78,7 +78,7 @@ impl Found<'_> {
     /// The mod revision; 0 for a tombstone.
     pub(super) fn modified(&self) -> Revision {
         match self {
-            Self::Memory(key, record) => record.row(key).mod_revision,
+            Self::Memory(key, record) => record.tuple(key).mod_revision,
             Self::Table(block, at) => block.mod_revision(*at),
         }
     }
@@ -93,13 +93,13 @@ impl Found<'_> {
     }
 
     pub(super) fn version(&self) -> Version {
-        let row = self.row();
+        let tuple = self.tuple();
         let data = match self {
             Self::Memory(_, Record::Live(entry)) => entry.data(),
             Self::Memory(_, Record::Tombstone) => Data::Inline(Bytes::new()),
-            Self::Table(block, _) => block.detached(row.value),
+            Self::Table(block, _) => block.detached(tuple.value),
         };
-        Version::of(&row, data)
+        Version::of(&tuple, data)
     }
 }
 
@@ -166,7 +166,7 @@ impl<'a> Reader<'a> {
             let Place::Block(handle) = run.index.locate(key) else { continue };
             let block = self.block(handle)?;
             if let Some(at) = block.position(key) {
-                return Ok((!block.row(at).is_tombstone()).then_some(Found::Table(block, at)));
+                return Ok((!block.tuple(at).is_tombstone()).then_some(Found::Table(block, at)));
             }
         }
         Ok(None)
@@ -275,14 +275,14 @@ impl<'a> Reader<'a> {
     /// The totals at the end of a revision. The first revision has none.
     pub(super) fn checkpoint(&mut self, revision: Revision) -> Result<Option<Checkpoint>, Stop> {
         let found = self.get(&change_key(revision, LAST_SUB))?;
-        Ok(found.and_then(|found| Change::decode(&found.row())?.checkpoint))
+        Ok(found.and_then(|found| Change::decode(&found.tuple())?.checkpoint))
     }
 
     /// The number of changes and history entries that were written up to the end of a revision.
     pub(super) fn entries_written(&mut self, revision: Revision) -> Result<Option<u64>, Stop> {
         let Some(found) = self.get(&change_key(revision, LAST_SUB))? else { return Ok(None) };
         let written = |last: Change<'_>| Some(last.checkpoint?.obsolete.keys + u64::from(last.at.sub) + 1);
-        Ok(Change::decode(&found.row()).and_then(written))
+        Ok(Change::decode(&found.tuple()).and_then(written))
     }
 
     /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that

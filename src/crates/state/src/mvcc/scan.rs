@@ -16,7 +16,7 @@ use super::live_cursor::LiveCursor;
 use super::meter::Meter;
 use super::reader::{Found, Reader, Stop};
 use super::request::{KeyRange, LeaseId};
-use crate::engine::table::{Data, Row, RowValue};
+use crate::engine::table::{Data, Tuple, TupleValue};
 
 /// The number of consecutive absent keys that the [`Meter`] records together. They cost about a seek.
 const ABSENT_RUN: usize = if cfg!(test) { 2 } else { 8 };
@@ -36,9 +36,9 @@ pub(super) struct Visit<'a> {
 }
 
 impl Visit<'_> {
-    pub(super) fn row(&self) -> Row<'_> {
-        let row = self.found.row();
-        self.loaded.as_ref().map_or(row, |value| Row { value: RowValue::Inline(value), ..row })
+    pub(super) fn tuple(&self) -> Tuple<'_> {
+        let tuple = self.found.tuple();
+        self.loaded.as_ref().map_or(tuple, |value| Tuple { value: TupleValue::Inline(value), ..tuple })
     }
 
     pub(super) fn version(&self) -> Version {
@@ -75,13 +75,13 @@ pub(super) fn history_end(keys: &KeyRange) -> Vec<u8> {
 fn request_values<'a>(reader: &mut Reader<'a>, cursor: &mut LiveCursor<'a, '_>) {
     for _ in 0..ENTRIES_AHEAD {
         let Ok(Some(found)) = cursor.next(reader) else { return };
-        drop(found.row().value.reference().map(|reference| reader.value(&reference)));
+        drop(found.tuple().value.reference().map(|reference| reader.value(&reference)));
     }
 }
 
 /// Whether the key of a current entry had an earlier version at a revision.
 fn is_replaced_after(current: &Found<'_>, revision: Revision) -> bool {
-    current.modified() > revision && current.row().create_revision <= revision
+    current.modified() > revision && current.tuple().create_revision <= revision
 }
 
 /// Requests the older versions of the next entries together with a missing one.
@@ -193,7 +193,7 @@ impl Scan {
 
     /// The value of a version, if it is separate and the visitor needs it.
     fn load(&self, reader: &mut Reader<'_>, found: &Found<'_>) -> Result<Option<Bytes>, Stop> {
-        let reference = self.loads_values.then(|| found.row().value.reference()).flatten();
+        let reference = self.loads_values.then(|| found.tuple().value.reference()).flatten();
         reference.map(|reference| reader.value(&reference)).transpose()
     }
 
@@ -207,7 +207,7 @@ impl Scan {
         let (start, end) = (attachment_key(lease, &self.next), attachments_end(lease));
         let mut cursor = LiveCursor::new(reader, &start, &end);
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.row();
+            let entry = found.tuple();
             let key = attached_key(entry.key);
             if !entry.is_tombstone() {
                 visit(reader, key)?;
@@ -277,7 +277,7 @@ impl Count {
     ) -> Result<Option<u64>, Stop> {
         let mut cursor = reader.cursor(&self.changes.start, &self.changes.end, self.revision);
         while let Some(found) = cursor.next(reader)? {
-            let entry = found.row();
+            let entry = found.tuple();
             self.visits_left -= 1;
             if self.visits_left < 0 && !meter.has_limit() {
                 return Ok(None);

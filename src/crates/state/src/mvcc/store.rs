@@ -24,7 +24,7 @@ use super::window::{WINDOW_BYTES_MIN, Window};
 use crate::engine::Sums;
 use crate::engine::memtable::Record;
 use crate::engine::pins::{Pins, View};
-use crate::engine::table::{Data, Row};
+use crate::engine::table::{Data, Tuple};
 
 /// A revision with more changes is most likely a delete, whose keys are sorted, so its history is appended.
 /// That of other revisions is not, because one high key would keep all lower ones from being appended.
@@ -142,7 +142,7 @@ impl Store {
         let key = current_key(&write.key);
         if let Some(old) = &write.old {
             let hash = old.hash();
-            ledger.live = ledger.live.minus(old.row(&key, hash).sums());
+            ledger.live = ledger.live.minus(old.tuple(&key, hash).sums());
             let store = if self.changes.keys < LARGE_REVISION_KEYS { Memory::set } else { Memory::append };
             if let Some(revision) = revision {
                 let ended = history_key(&write.key, revision);
@@ -174,12 +174,12 @@ impl Store {
         if old == new {
             return;
         }
-        let attachment = Version::of(&Row::marker(&[], Revision(1)), Data::Inline(Bytes::new()));
+        let attachment = Version::of(&Tuple::marker(&[], Revision(1)), Data::Inline(Bytes::new()));
         let hash = attachment.hash();
         if let Some(lease) = old {
             let key = attachment_key(lease, &write.key);
             memory.of_mut(&key).set(&key, Record::Tombstone);
-            ledger.live = ledger.live.minus(attachment.row(&key, hash).sums());
+            ledger.live = ledger.live.minus(attachment.tuple(&key, hash).sums());
         }
         if let Some(lease) = new {
             let key = attachment_key(lease, &write.key);

@@ -61,7 +61,7 @@ impl Heads {
         self.bytes -= self.runs.remove(&salt).map_or(0, |run| run.borrow().memory_bytes());
     }
 
-    /// Follows the size of the cache. The largest run gives way first, because most of the rows that newer
+    /// Follows the size of the cache. The largest run gives way first, because most of the tuples that newer
     /// ones hide are there.
     pub(super) fn resize(&mut self, cache_bytes: usize) {
         self.bytes_max = cache_bytes / 3 * 2;

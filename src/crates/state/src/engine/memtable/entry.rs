@@ -18,7 +18,7 @@ use distribkv_base::ids::Revision;
 
 use crate::engine::deadlines::NEVER;
 use crate::engine::digest::{self, Hasher, Kind};
-use crate::engine::table::{Data, Row, RowValue, ValueRef};
+use crate::engine::table::{Data, Tuple, TupleValue, ValueRef};
 
 /// The most spare capacity of a value that an Append has just copied.
 const SPARE_BYTES_MAX: usize = 64 << 10;
@@ -103,10 +103,10 @@ impl Entry {
         Self { value, create_revision, mod_revision, version, digest }
     }
 
-    /// Creates an entry with the numbers and the digest of `row`. It shares `data` instead of copying it.
-    pub(crate) fn shared(row: &Row<'_>, data: Data) -> Self {
-        let Row { create_revision, mod_revision, digest, .. } = *row;
-        let version = NonZeroU64::new(row.version).expect("versions start at 1");
+    /// Creates an entry with the numbers and the digest of `tuple`. It shares `data` instead of copying it.
+    pub(crate) fn shared(tuple: &Tuple<'_>, data: Data) -> Self {
+        let Tuple { create_revision, mod_revision, digest, .. } = *tuple;
+        let version = NonZeroU64::new(tuple.version).expect("versions start at 1");
         let value = match data {
             Data::Inline(value) => Value::Put(value),
             Data::Separate(reference) => Value::Boxed(Boxed::Separate(Box::new(reference))),
@@ -132,7 +132,7 @@ impl Entry {
     #[inline]
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: u64) {
         if deadline != self.deadline() {
-            self.digest = self.row(key).with_deadline(deadline).digest;
+            self.digest = self.tuple(key).with_deadline(deadline).digest;
             self.value.set_deadline(deadline);
         }
     }
@@ -164,13 +164,13 @@ impl Entry {
     }
 
     /// The entry as a run has it.
-    pub(crate) fn row<'a>(&'a self, key: &'a [u8]) -> Row<'a> {
+    pub(crate) fn tuple<'a>(&'a self, key: &'a [u8]) -> Tuple<'a> {
         let Self { create_revision, mod_revision, digest, .. } = *self;
         let value = self
             .value
             .bytes()
-            .map_or_else(|reference| RowValue::Separate(*reference), |value| RowValue::Inline(value));
-        Row {
+            .map_or_else(|reference| TupleValue::Separate(*reference), |value| TupleValue::Inline(value));
+        Tuple {
             key,
             value,
             create_revision,

@@ -45,7 +45,7 @@ pub(crate) use self::entry::{Entry, EntryView};
 pub(crate) use self::key::Key;
 use self::slab::{CellId, Slab};
 use crate::engine::prefetch::{prefetch, prefetch_for_drop};
-use crate::engine::table::Row;
+use crate::engine::table::Tuple;
 
 /// The memory per key in tree, index and cell. Tree and index are assumed to be two thirds full.
 const KEY_BYTES: usize =
@@ -348,10 +348,10 @@ fn key_memory_bytes(key: &[u8]) -> usize {
 
 impl Record {
     /// The entry or tombstone as a run has it. A tombstone has no digest yet.
-    pub(crate) fn row<'a>(&'a self, key: &'a [u8]) -> Row<'a> {
+    pub(crate) fn tuple<'a>(&'a self, key: &'a [u8]) -> Tuple<'a> {
         match self {
-            Self::Live(entry) => entry.row(key),
-            Self::Tombstone => Row::marker(key, Revision(0)),
+            Self::Live(entry) => entry.tuple(key),
+            Self::Tombstone => Tuple::marker(key, Revision(0)),
         }
     }
 

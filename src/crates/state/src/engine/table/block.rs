@@ -21,7 +21,7 @@ use super::layout::{
     BLOCK_BYTES_MAX, BLOCK_HEADER_BYTES, ENTRY_BYTES_MAX, ENTRY_HEADER_BYTES, PAGE_BYTES, check_length,
     checksum, key_hash, padded, u32_at, u64_at, verify_leading_checksum,
 };
-use super::row::{Data, REFERENCE_BYTES, Row, RowValue, VALUE_ID_LIMIT, ValueRef};
+use super::tuple::{Data, REFERENCE_BYTES, Tuple, TupleValue, VALUE_ID_LIMIT, ValueRef};
 use crate::engine::deadlines::NEVER;
 use crate::engine::prefetch::prefetch;
 
@@ -59,7 +59,7 @@ struct Inner {
     tags: Box<[u8]>,
 }
 
-/// An entry in a block, as it is stored. [`Row`] also decodes references to values, and deadlines.
+/// An entry in a block, as it is stored. [`Tuple`] also decodes references to values, and deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRef<'a> {
     pub key: &'a [u8],
@@ -78,11 +78,11 @@ impl EntryRef<'_> {
     /// Whether the stored digest matches the key and the value. Readers of untrusted tables check it.
     #[must_use]
     pub fn has_its_digest(&self) -> bool {
-        Row::from(*self).has_its_digest()
+        Tuple::from(*self).has_its_digest()
     }
 }
 
-impl Row<'_> {
+impl Tuple<'_> {
     /// The encoded length.
     pub(super) fn encoded_len(&self) -> usize {
         let of_deadline = if self.deadline == NEVER { 0 } else { DEADLINE_BYTES };
@@ -106,8 +106,8 @@ impl Row<'_> {
         block.u64(self.digest);
         block.put(self.key);
         match &self.value {
-            RowValue::Inline(value) => block.put(value),
-            RowValue::Separate(reference) => reference.put(block),
+            TupleValue::Inline(value) => block.put(value),
+            TupleValue::Separate(reference) => reference.put(block),
         }
         if self.deadline != NEVER {
             block.u64(self.deadline);
@@ -252,24 +252,24 @@ impl Block {
 
     /// The same with its reference and its deadline, if it has them.
     #[must_use]
-    pub fn row(&self, at: usize) -> Row<'_> {
+    pub fn tuple(&self, at: usize) -> Tuple<'_> {
         let entry = self.entry(at);
         let start = self.0.starts[at] as usize;
         let flags = u32_at(&self.0.bytes, start + 4);
-        let mut row = Row::from(entry);
+        let mut tuple = Tuple::from(entry);
         if flags & SEPARATE_BIT != 0 {
-            row.value = RowValue::Separate(ValueRef::decode(entry.value));
+            tuple.value = TupleValue::Separate(ValueRef::decode(entry.value));
         }
         if flags & DEADLINE_BIT != 0 {
-            row.deadline =
+            tuple.deadline =
                 u64_at(&self.0.bytes, start + ENTRY_HEADER_BYTES + entry.key.len() + entry.value.len());
         }
-        row
+        tuple
     }
 
     /// Iterates over all entries.
-    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        (0..self.len()).map(|at| self.row(at))
+    pub fn tuples(&self) -> impl Iterator<Item = Tuple<'_>> {
+        (0..self.len()).map(|at| self.tuple(at))
     }
 
     /// The mod revision of the entry with this number.
@@ -300,13 +300,13 @@ impl Block {
     /// Returns a value of this block without the entry's lifetime. If the value makes up at least half of the
     /// block, it is a slice of the block, otherwise a copy. It therefore pins at most about twice its own
     /// length.
-    pub(crate) fn detached(&self, value: RowValue<'_>) -> Data {
+    pub(crate) fn detached(&self, value: TupleValue<'_>) -> Data {
         match value {
-            RowValue::Separate(reference) => Data::Separate(reference),
-            RowValue::Inline(value) if value.len() >= self.0.bytes.len() / 2 => {
+            TupleValue::Separate(reference) => Data::Separate(reference),
+            TupleValue::Inline(value) if value.len() >= self.0.bytes.len() / 2 => {
                 Data::Inline(self.0.bytes.slice_ref(value))
             }
-            RowValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
+            TupleValue::Inline(value) => Data::Inline(Bytes::copy_from_slice(value)),
         }
     }
 

@@ -93,7 +93,7 @@ mod filter;
 mod footer;
 mod index;
 mod layout;
-mod row;
+mod tuple;
 mod writer;
 
 #[cfg(test)]
@@ -106,6 +106,6 @@ pub use footer::{Footer, Header, MEMBERSHIP_BYTES_MAX, Section, TableMeta};
 pub use index::{LOST_FILTER_BYTE, Place, TableIndex};
 pub use layout::{ENTRY_BYTES_MAX, PAGE_BYTES, checksum};
 pub(super) use layout::{u32_at, u64_at};
-pub(crate) use row::{Data, VALUE_ID_LIMIT};
-pub use row::{REFERENCE_BYTES, Row, RowValue, ValueRef};
+pub(crate) use tuple::{Data, VALUE_ID_LIMIT};
+pub use tuple::{REFERENCE_BYTES, Tuple, TupleValue, ValueRef};
 pub use writer::{CHUNK_BYTES, Chunk, INDEX_SHARE, TableId, TableWriter};

@@ -326,7 +326,7 @@ fn a_small_block_ends_at_the_first_page_with_little_padding_and_a_small_index() 
         for at in 1..opened.blocks.len() - 1 {
             let length = opened.index.handle(at).length as usize;
             assert_eq!(length, pages * PAGE_BYTES, "keys of {key_bytes} bytes, values of {value_bytes}");
-            let used = 16 + opened.blocks[at].rows().map(|row| row.encoded_len()).sum::<usize>();
+            let used = 16 + opened.blocks[at].tuples().map(|tuple| tuple.encoded_len()).sum::<usize>();
             assert!(length - used <= length / 10, "{used} of {length} bytes are used");
             assert!(pages == 4 || 24 + opened.index.first_key(at).len() <= length / INDEX_SHARE);
         }

@@ -26,7 +26,7 @@ use super::layout::{
     BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Checksum, FORMAT, FORMAT_WITH_VALUES, INDEX_ENTRY_HEADER_BYTES,
     PAGE, PAGE_BYTES, VALUE_BLOCK_TARGET_BYTES, padded,
 };
-use super::row::Row;
+use super::tuple::Tuple;
 use crate::engine::deadlines::{Deadlines, NEVER};
 use crate::engine::sums::Sums;
 
@@ -174,53 +174,53 @@ impl TableWriter {
     }
 
     /// Whether the current block ends before this entry.
-    fn ends_block(&self, row: &Row<'_>) -> bool {
+    fn ends_block(&self, tuple: &Tuple<'_>) -> bool {
         let target = if self.filter.is_some() { BLOCK_TARGET_BYTES } else { VALUE_BLOCK_TARGET_BYTES };
-        let with_row = self.block_bytes + row.encoded_len();
+        let with_tuple = self.block_bytes + tuple.encoded_len();
         let pages = self.block_bytes.next_multiple_of(PAGE_BYTES);
         let is_cheap = pages - self.block_bytes <= pages / PADDING_SHARE
             && INDEX_ENTRY_HEADER_BYTES + size_of::<usize>() + self.separator.len() <= pages / INDEX_SHARE;
-        with_row > target || (self.has_small_blocks && with_row > pages && is_cheap)
+        with_tuple > target || (self.has_small_blocks && with_tuple > pages && is_cheap)
     }
 
     /// Adds an entry. Its key must be above all previous ones.
     pub fn push(&mut self, entry: &EntryRef<'_>) {
-        self.push_row(&Row::from(*entry));
+        self.push_tuple(&Tuple::from(*entry));
     }
 
     /// The same for an entry that may refer to its value.
-    pub(crate) fn push_row(&mut self, row: &Row<'_>) {
+    pub(crate) fn push_tuple(&mut self, tuple: &Tuple<'_>) {
         assert!(matches!(self.phase, Phase::Entries), "an entry after the sessions");
         let is_first = self.sums.keys == 0;
         assert!(
-            is_first || row.key > &self.last_key[..],
+            is_first || tuple.key > &self.last_key[..],
             "key {:?} comes after {:?}",
-            row.key,
+            tuple.key,
             self.last_key
         );
-        if self.block_entries > 0 && self.ends_block(row) {
+        if self.block_entries > 0 && self.ends_block(tuple) {
             self.seal_block(self.filter.is_some());
         }
         if self.block_entries == 0 {
             self.separator.clear();
             if !is_first {
-                self.separator.extend_from_slice(separator(&self.last_key, row.key));
+                self.separator.extend_from_slice(separator(&self.last_key, tuple.key));
             }
             self.out.put(&[0; BLOCK_HEADER_BYTES]);
             self.block_bytes = BLOCK_HEADER_BYTES;
         }
-        row.put(&mut self.out);
-        self.block_bytes += row.encoded_len();
+        tuple.put(&mut self.out);
+        self.block_bytes += tuple.encoded_len();
         self.block_entries += 1;
         if let Some(filter) = &mut self.filter {
-            filter.insert(row.key);
+            filter.insert(tuple.key);
         }
-        if row.deadline != NEVER {
-            self.deadlines.push(self.blocks, row.deadline);
+        if tuple.deadline != NEVER {
+            self.deadlines.push(self.blocks, tuple.deadline);
         }
-        row.key.clone_into(&mut self.last_key);
-        self.sums = self.sums.plus(row.sums());
-        self.referenced_bytes += row.value.reference().map_or(0, |reference| u64::from(reference.length));
+        tuple.key.clone_into(&mut self.last_key);
+        self.sums = self.sums.plus(tuple.sums());
+        self.referenced_bytes += tuple.value.reference().map_or(0, |reference| u64::from(reference.length));
     }
 
     pub(crate) fn salt(&self) -> u64 {

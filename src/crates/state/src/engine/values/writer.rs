@@ -8,7 +8,7 @@ use distribkv_base::ids::Revision;
 use xxhash_rust::xxh64::xxh64;
 
 use super::FORMAT;
-use crate::engine::table::{EntryRef, RowValue, TableId, TableMeta, TableWriter, ValueRef};
+use crate::engine::table::{EntryRef, TableId, TableMeta, TableWriter, TupleValue, ValueRef};
 
 /// The chunks that are written at once.
 const CHUNKS: usize = 4;
@@ -90,7 +90,7 @@ impl Separator {
         let length = u32::try_from(value.len()).expect("`ENTRY_BYTES_MAX` limits the length of a value");
         let id = self.push_stored(stored, length, hash);
         self.compressed = buffer;
-        ValueRef { id, length, hash, prefix: RowValue::Inline(value).prefix() }
+        ValueRef { id, length, hash, prefix: TupleValue::Inline(value).prefix() }
     }
 
     /// Like [`Self::push`], for a value of this length as a value file stores it. Returns its id.

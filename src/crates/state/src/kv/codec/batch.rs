@@ -20,7 +20,7 @@ use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 use super::FORMAT;
 use super::answer::take_outcome;
 use crate::body::{Body, put_tagged, struct_body, unknown};
-use crate::engine::table::Row;
+use crate::engine::table::Tuple;
 use crate::kv::answer::{Applied, Refusal, WriteOutcomes};
 use crate::kv::command::{Change, Write, Writes};
 use crate::kv::query::{Query, QueryAnswer, ReadOutcomes, Reads};
@@ -161,12 +161,12 @@ impl ReadOutcomes {
         out
     }
 
-    /// The outcomes of Gets that have found these rows. `None`: a value is not in its row, or they are long.
-    pub(in crate::kv) fn of_rows(rows: &[Option<Row<'_>>]) -> Option<Self> {
+    /// The outcomes of Gets that have found these tuples. `None`: a value is not in its tuple, or they are long.
+    pub(in crate::kv) fn of_tuples(tuples: &[Option<Tuple<'_>>]) -> Option<Self> {
         let mut length = Length(0);
-        put_rows(rows, &mut length).filter(|()| length.0 <= rows.len() * COPIED_BYTES_MAX)?;
+        put_tuples(tuples, &mut length).filter(|()| length.0 <= tuples.len() * COPIED_BYTES_MAX)?;
         let mut out = Vec::with_capacity(length.0);
-        put_rows(rows, &mut out).map(|()| Self::Encoded(out.into()))
+        put_tuples(tuples, &mut out).map(|()| Self::Encoded(out.into()))
     }
 
     /// Decodes the outcomes in the order of their reads.
@@ -193,15 +193,15 @@ impl ReadOutcomes {
     }
 }
 
-fn put_rows(rows: &[Option<Row<'_>>], sink: &mut impl Sink) -> Option<()> {
-    for row in rows {
-        sink.put(&[1, u8::from(row.is_some())]);
-        if let Some(row) = row {
-            sink.u64(row.create_revision.0);
-            sink.u64(row.mod_revision.0);
-            sink.u64(row.version);
-            sink.blob(row.key);
-            sink.blob(row.value.inline()?);
+fn put_tuples(tuples: &[Option<Tuple<'_>>], sink: &mut impl Sink) -> Option<()> {
+    for tuple in tuples {
+        sink.put(&[1, u8::from(tuple.is_some())]);
+        if let Some(tuple) = tuple {
+            sink.u64(tuple.create_revision.0);
+            sink.u64(tuple.mod_revision.0);
+            sink.u64(tuple.version);
+            sink.blob(tuple.key);
+            sink.blob(tuple.value.inline()?);
         }
     }
     Some(())

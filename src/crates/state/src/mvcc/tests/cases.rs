@@ -8,7 +8,7 @@ use distribkv_base::planted::Planted;
 
 use super::oldest_limits;
 use super::replica::{Loaded, Replica};
-use crate::engine::table::{Data, Row};
+use crate::engine::table::{Data, Tuple};
 use crate::mvcc::entries::{Version, data_of};
 use crate::mvcc::ledger::Ledger;
 use crate::mvcc::plan::{Plan, Write};
@@ -112,7 +112,7 @@ fn a_large_answer_is_refused_before_any_change() {
 #[test]
 fn a_lease_holds_no_more_than_one_command_may_delete() {
     let version =
-        Some(Version::of(&Row::marker(&[], Revision(2)), Data::Inline(data_of(LEASE, &vec![0; 1 << 20]))));
+        Some(Version::of(&Tuple::marker(&[], Revision(2)), Data::Inline(data_of(LEASE, &vec![0; 1 << 20]))));
     let (mut ledger, mut plan) = (Ledger::default(), Plan::default());
     ledger.leases.grant(LEASE, 9).expect("it is accepted");
     let create = Write { key: key(0), old: None, new: version.clone() };

@@ -102,7 +102,7 @@ impl Replica {
         let salt = self.files.write(frozen, skipped);
         let (index, _) = self.open(salt);
         for block in (0..index.blocks()).map(|number| self.files.load(index.handle(number))) {
-            assert!(block.rows().all(|row| describe_row(&row).is_some()));
+            assert!(block.tuples().all(|tuple| describe_tuple(&tuple).is_some()));
         }
         salt
     }

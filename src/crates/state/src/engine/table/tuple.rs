@@ -60,14 +60,14 @@ impl BlockHandle {
     }
 }
 
-/// The value of a [`Row`].
+/// The value of a [`Tuple`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowValue<'a> {
+pub enum TupleValue<'a> {
     Inline(&'a [u8]),
     Separate(ValueRef),
 }
 
-impl<'a> RowValue<'a> {
+impl<'a> TupleValue<'a> {
     /// The length of the value itself.
     #[must_use]
     pub fn length(&self) -> usize {
@@ -103,7 +103,7 @@ impl<'a> RowValue<'a> {
     }
 }
 
-/// A [`RowValue`] that owns its bytes.
+/// A [`TupleValue`] that owns its bytes.
 #[derive(Clone, Debug)]
 pub(crate) enum Data {
     Inline(Bytes),
@@ -111,19 +111,19 @@ pub(crate) enum Data {
 }
 
 impl Data {
-    pub(crate) fn view(&self) -> RowValue<'_> {
+    pub(crate) fn view(&self) -> TupleValue<'_> {
         match self {
-            Self::Inline(value) => RowValue::Inline(value),
-            Self::Separate(reference) => RowValue::Separate(*reference),
+            Self::Inline(value) => TupleValue::Inline(value),
+            Self::Separate(reference) => TupleValue::Separate(*reference),
         }
     }
 }
 
 /// An entry or a tombstone. [`EntryRef`] describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Row<'a> {
+pub struct Tuple<'a> {
     pub key: &'a [u8],
-    pub value: RowValue<'a>,
+    pub value: TupleValue<'a>,
     pub create_revision: Revision,
     pub mod_revision: Revision,
     pub version: u64,
@@ -132,10 +132,10 @@ pub struct Row<'a> {
     pub deadline: u64,
 }
 
-impl<'a> Row<'a> {
+impl<'a> Tuple<'a> {
     /// An entry without a value and a digest. With revision 0 it is a tombstone.
     pub(crate) fn marker(key: &'a [u8], revision: Revision) -> Self {
-        let value = RowValue::Inline(&[]);
+        let value = TupleValue::Inline(&[]);
         Self {
             key,
             value,
@@ -190,12 +190,12 @@ impl<'a> Row<'a> {
     }
 }
 
-impl<'a> From<EntryRef<'a>> for Row<'a> {
+impl<'a> From<EntryRef<'a>> for Tuple<'a> {
     fn from(entry: EntryRef<'a>) -> Self {
         let EntryRef { key, value, create_revision, mod_revision, version, digest } = entry;
         Self {
             key,
-            value: RowValue::Inline(value),
+            value: TupleValue::Inline(value),
             create_revision,
             mod_revision,
             version,
