@@ -19,7 +19,7 @@ use distribkv_raft::{HardState, Membership, ReplicaId, Standing};
 use distribkv_shard::tables::sink::{FileSink, SinkError};
 use distribkv_shard::tables::{Snapshots, membership_of};
 use distribkv_state::engine::table::{Block, BlockHandle, TableId};
-use distribkv_state::engine::values::{Marks, ValueTable};
+use distribkv_state::engine::values::{LiveValues, ValueTable};
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
@@ -193,12 +193,13 @@ pub(super) async fn write_snapshot<E: Env>(
     let (shard, mut values) = (frozen.shard(), values.to_vec());
     values.sort_by_key(|file| (file.ids().start, file.ids().end));
     let mut merge = Merge::new(frozen, None, env.random().max(1));
-    merge.mark(Marks::new(values.iter().map(|file| file.ids().start), u64::MAX));
+    merge.mark(LiveValues::new(values.iter().map(|file| file.ids().start), u64::MAX));
     let runs = write(FileSink::new(env, dir, shard), shard, &mut merge, &read_block).await?;
-    let (marks, mut copies) = (Rc::new(merge.take_marks().expect("the merge was given marks")), Vec::new());
-    for inputs in joined_files(values, &marks) {
+    let (live_values, mut copies) =
+        (Rc::new(merge.take_live_values().expect("the merge was given live_values")), Vec::new());
+    for inputs in joined_files(values, &live_values) {
         let id = TableId { shard, salt: env.random().max(1) };
-        let mut merge = Merge::of_values(inputs, Some(Rc::clone(&marks)), id);
+        let mut merge = Merge::of_values(inputs, Some(Rc::clone(&live_values)), id);
         copies.extend(write(FileSink::new(env, dir, shard), shard, &mut merge, &read_block).await?);
     }
     Ok(TableSet { runs, values: copies })
@@ -206,10 +207,10 @@ pub(super) async fn write_snapshot<E: Env>(
 
 /// Groups the value files that have live values into files of the default size, so that their number stays
 /// within the limit of any node.
-fn joined_files(files: Vec<Rc<ValueTable>>, marks: &Marks) -> Vec<Vec<Rc<ValueTable>>> {
+fn joined_files(files: Vec<Rc<ValueTable>>, live_values: &LiveValues) -> Vec<Vec<Rc<ValueTable>>> {
     let (mut groups, mut room) = (Vec::<Vec<_>>::new(), 0);
     for file in files {
-        let live = marks.live_in(&file.ids()).unwrap_or(file.content());
+        let live = live_values.live_in(&file.ids()).unwrap_or(file.content());
         if live.values == 0 {
             continue;
         }

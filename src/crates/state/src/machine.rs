@@ -11,7 +11,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
 
 use crate::engine::table::{BlockHandle, TableError, TableIndex};
-use crate::engine::values::Marks;
+use crate::engine::values::LiveValues;
 use crate::engine::{Frozen, Retired, Run};
 pub use crate::kv::Config;
 pub use crate::mvcc::WINDOW_BYTES_MIN;
@@ -174,8 +174,8 @@ pub trait Machine {
         self.keys()
     }
 
-    /// See [`GroupState::complete_marks`].
-    fn complete_marks(&self, _marks: &mut Marks) {}
+    /// See [`GroupState::complete_live_values`].
+    fn complete_live_values(&self, _live_values: &mut LiveValues) {}
 
     /// The size of the event window, and that of all events since the start.
     fn window_bytes(&self) -> (usize, u64) {
@@ -233,8 +233,8 @@ impl Machine for mvcc::MvccState {
         self.freeze_runs(&self.runs()[inputs.start..], inputs.len(), trailer)
     }
 
-    fn complete_marks(&self, marks: &mut Marks) {
-        self.mark_window(marks);
+    fn complete_live_values(&self, live_values: &mut LiveValues) {
+        self.mark_window(live_values);
     }
 
     fn views(&self) -> Vec<(Revision, bool)> {
@@ -339,9 +339,9 @@ impl GroupState {
     }
 
     /// Adds the values that only memory refers to, after a full merge has marked those of its run.
-    pub fn complete_marks(&self, marks: &mut Marks) {
+    pub fn complete_live_values(&self, live_values: &mut LiveValues) {
         if let Self::Mvcc(state) = self {
-            state.mark_window(marks);
+            state.mark_window(live_values);
         }
     }
 

@@ -14,7 +14,7 @@ use distribkv_log::TableRef;
 use distribkv_raft::{Installed, Peer, Raft, Role};
 use distribkv_state::engine::table::{INDEX_SHARE, TableMeta};
 use distribkv_state::engine::table::{TableError, TableId};
-use distribkv_state::engine::values::Marks;
+use distribkv_state::engine::values::LiveValues;
 use distribkv_state::engine::{Frozen, Merge, Retired};
 use distribkv_state::machine::{GroupState, Machine};
 
@@ -58,7 +58,7 @@ pub(crate) struct JobOutput<E: Env> {
     /// The input of a merge of runs.
     pub(crate) frozen: Option<Frozen>,
     pub(crate) files: OpenSnapshot<E>,
-    pub(crate) marks: Option<Marks>,
+    pub(crate) live_values: Option<LiveValues>,
 }
 
 /// Whether a fetched snapshot may be installed.
@@ -295,7 +295,7 @@ impl<E: Env> GroupWork<'_, E> {
             self.storage.files.values().iter().filter(is_input).map(|values| Rc::clone(&values.table));
         Merge::of_values(
             inputs.collect(),
-            self.storage.merges.marks().cloned(),
+            self.storage.merges.live_values().cloned(),
             TableId { shard: self.storage.shard, salt: job.salt },
         )
     }
@@ -313,14 +313,14 @@ impl<E: Env> GroupWork<'_, E> {
     /// A flush or a full merge. Only these separate values.
     fn merge_of(&mut self, frozen: Frozen, context: &JobContext<'_>) -> Merge {
         let stored = Stored { state: self.state, files: &self.storage.files };
-        let (separation, marks) =
+        let (separation, live_values) =
             self.storage.merges.plan_values(context.salt, &frozen, &stored, context.config);
         let mut merge = self.new_merge(frozen, context.salt);
         if let Some(separation) = separation {
             merge.separate(separation);
         }
-        if let Some(marks) = marks {
-            merge.mark(marks);
+        if let Some(live_values) = live_values {
+            merge.mark(live_values);
         }
         merge
     }
@@ -328,7 +328,7 @@ impl<E: Env> GroupWork<'_, E> {
     /// Installs the files of a job. The memtable of a flush is returned, to be freed in steps. The log keeps
     /// the last `keep_entries` that the flush covers, which followers may still need.
     pub(crate) fn install(&mut self, output: JobOutput<E>, keep_entries: u64) -> Retired {
-        let JobOutput { kind, salt, inputs, frozen, mut files, mut marks } = output;
+        let JobOutput { kind, salt, inputs, frozen, mut files, mut live_values } = output;
         let (file, index) = files.runs.pop().map(|run| (run.file, run.index)).unzip();
         let before = self.storage.files.clone();
         let keep_entries =
@@ -343,10 +343,10 @@ impl<E: Env> GroupWork<'_, E> {
             (Some(index), Some(merged)) => self.state.install_merged(&merged, index),
             (None, _) => {}
         }
-        if let Some(marks) = &mut marks {
-            self.state.complete_marks(marks);
+        if let Some(live_values) = &mut live_values {
+            self.state.complete_live_values(live_values);
         }
-        self.storage.merges.succeeded(salt, marks);
+        self.storage.merges.succeeded(salt, live_values);
 
         if kind == JobKind::Flush {
             self.storage.flushes.succeeded();

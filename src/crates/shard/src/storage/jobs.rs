@@ -71,10 +71,10 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
         );
         shared.counters.borrow_mut().written(bytes, took);
     }
-    let (runs, has_marks) = (output.inputs.clone(), output.marks.is_some());
+    let (runs, has_live_values) = (output.inputs.clone(), output.live_values.is_some());
     let retired = shared.with(shard, |group| group.install(output, shared.config.snapshots.keep_entries));
-    let dead = match shared.with(shard, |group| group.storage.merges.marks().cloned()) {
-        Some(marks) if has_marks => DeadValues::Unmarked(marks),
+    let dead = match shared.with(shard, |group| group.storage.merges.live_values().cloned()) {
+        Some(live_values) if has_live_values => DeadValues::Unmarked(live_values),
         _ => DeadValues::None,
     };
     shared.check_at.set(None);
@@ -118,8 +118,8 @@ async fn write<E: Env>(
     };
     let inputs = job.inputs.iter().map(|input| input.file.salt()).collect();
     // The merge is dropped here: the state frees the frozen memtable in steps, from the last reference.
-    let marks = merge.and_then(|mut merge| merge.take_marks());
-    Ok((named, JobOutput { kind, salt: job.salt, inputs, frozen, files, marks }))
+    let live_values = merge.and_then(|mut merge| merge.take_live_values());
+    Ok((named, JobOutput { kind, salt: job.salt, inputs, frozen, files, live_values }))
 }
 
 fn failed<E: Env>(shared: &Shared<E>, job: &WriteJob<E>, kind: JobKind, error: WriteError) {

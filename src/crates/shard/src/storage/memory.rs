@@ -295,7 +295,7 @@ impl CoreMemory {
                 cache.release(group.storage.shard, &handle);
             }
             used += group.stored().memory_bytes()
-                + group.storage.merges.marks().map_or(0, |it| it.memory_bytes());
+                + group.storage.merges.live_values().map_or(0, |it| it.memory_bytes());
         }
         let left = budget.claim(config.core(), used + cache.bytes()).saturating_sub(used);
         let cores = config.cores_with_groups() as usize;

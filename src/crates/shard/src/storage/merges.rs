@@ -5,7 +5,7 @@
 //! Invariants:
 //! - No two jobs have the same input.
 //! - Each job that may write values has its own range of ids, above those of all earlier jobs.
-//! - Marks and joins cover only ids below those of the jobs in progress, whose files are still to come.
+//! - Live values and joins cover only ids below those of the jobs in progress, whose files are still to come.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::manifest::TABLES_MAX;
-use distribkv_state::engine::values::{Marks, Separation};
+use distribkv_state::engine::values::{LiveValues, Separation};
 use distribkv_state::engine::{Frozen, RUNS_MAX, Sums};
 
 use crate::runner_config::Config;
@@ -108,8 +108,8 @@ pub(crate) struct Merges {
     jobs: Vec<Job>,
     /// The lowest id that no job has got, or 0 before the first one.
     next_id: u64,
-    /// The marks of the last full merge.
-    marks: Option<Rc<Marks>>,
+    /// The live values of the last full merge.
+    live_values: Option<Rc<LiveValues>>,
     rests_until: Instant,
     /// Since when a full merge waits for its busy core.
     postponed_at: Cell<Option<Instant>>,
@@ -120,8 +120,8 @@ impl Merges {
         self.jobs.iter().map(|job| job.kind)
     }
 
-    pub(crate) fn marks(&self) -> Option<&Rc<Marks>> {
-        self.marks.as_ref()
+    pub(crate) fn live_values(&self) -> Option<&Rc<LiveValues>> {
+        self.live_values.as_ref()
     }
 
     /// The bytes that the jobs have written so far.
@@ -207,7 +207,8 @@ impl Merges {
         let Conditions { config, disk, idle, .. } = conditions;
         let is_stack = stored.state.runs().len() > 1;
         // Without a new run, another merge would only find the values that have left the event window.
-        let kept = if is_stack || self.marks.is_none() { 0 } else { stored.state.window_bytes().0 as u64 };
+        let kept =
+            if is_stack || self.live_values.is_none() { 0 } else { stored.state.window_bytes().0 as u64 };
         let sizes = FileSizes { held: sizes.held.saturating_sub(kept), ..sizes };
         (conditions.wants_full && is_stack)
             || sizes.is_full_merge_due(Duration::ZERO, &config.snapshots)
@@ -251,7 +252,11 @@ impl Merges {
 
     fn candidate<E: Env>(&self, file: &ValueFile<E>) -> Candidate {
         let (table, content) = (&file.table, file.table.content());
-        let live = self.marks.as_ref().and_then(|marks| marks.live_in(&table.ids())).unwrap_or(content);
+        let live = self
+            .live_values
+            .as_ref()
+            .and_then(|live_values| live_values.live_in(&table.ids()))
+            .unwrap_or(content);
         Candidate { stored: table.index().meta().sums.bytes, content, live }
     }
 
@@ -281,14 +286,14 @@ impl Merges {
     }
 
     /// Gives a job the ids for the values of a frozen state. Returns how it separates them, unless the group
-    /// has too many files, and its marks if it is a full merge.
+    /// has too many files, and its live values if it is a full merge.
     pub(crate) fn plan_values<E: Env>(
         &mut self,
         salt: u64,
         frozen: &Frozen,
         stored: &Stored<'_, E>,
         config: &Config,
-    ) -> (Option<Separation>, Option<Marks>) {
+    ) -> (Option<Separation>, Option<LiveValues>) {
         let files = stored.files.values();
         // The number of large values is not known yet, so each entry reserves an id. Gaps are harmless.
         let ids: Range<u64> = self.next_id..self.next_id + frozen.entries();
@@ -296,23 +301,23 @@ impl Merges {
         let job = self.jobs.iter().find(|job| job.salt == salt).expect("the job has begun");
         let limit =
             if config.planted.is(PlantedBug::MarksAppliedToNewerFile) { u64::MAX } else { job.mark_limit };
-        let marks =
-            frozen.is_full().then(|| Marks::new(files.iter().map(|file| file.table.ids().start), limit));
+        let live_values =
+            frozen.is_full().then(|| LiveValues::new(files.iter().map(|file| file.table.ids().start), limit));
         let value_bytes_min = config.snapshots.value_bytes_min();
         let file_bytes_max = config.snapshots.value_file_bytes_max();
         // Beyond this number the manifest could overflow, so new values stay in their run.
         let has_room = files.len() < value_files_max(config) * 3 / 2;
-        (has_room.then_some(Separation { value_bytes_min, file_bytes_max, ids }), marks)
+        (has_room.then_some(Separation { value_bytes_min, file_bytes_max, ids }), live_values)
     }
 
     /// Ends a job whose files are installed.
-    pub(crate) fn succeeded(&mut self, salt: u64, marks: Option<Marks>) {
+    pub(crate) fn succeeded(&mut self, salt: u64, live_values: Option<LiveValues>) {
         self.jobs.retain(|job| job.salt != salt);
-        // Only a full run has marks.
-        if marks.is_some() {
+        // Only a full run has live values.
+        if live_values.is_some() {
             self.postponed_at.set(None);
         }
-        self.marks = marks.map(Rc::new).or(self.marks.take());
+        self.live_values = live_values.map(Rc::new).or(self.live_values.take());
     }
 
     /// Ends a job that produced no files.

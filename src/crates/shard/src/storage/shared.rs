@@ -12,7 +12,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::{self as log, Damage, Lane};
 use distribkv_raft::SnapshotOffer;
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::engine::values::Marks;
+use distribkv_state::engine::values::LiveValues;
 use distribkv_state::engine::{MergeError, Retired};
 
 use crate::counters::TableCounters;
@@ -102,7 +102,7 @@ pub enum StateDamage {
 /// The cached values that are no longer needed.
 pub(super) enum DeadValues {
     None,
-    Unmarked(Rc<Marks>),
+    Unmarked(Rc<LiveValues>),
     /// Their ids are those of replaced files.
     All,
 }
@@ -175,7 +175,7 @@ impl<E: Env> Shared<E> {
         if let DeadValues::None = dead {
             return;
         }
-        let is_live = |id| matches!(&dead, DeadValues::Unmarked(marks) if marks.is_live(id));
+        let is_live = |id| matches!(&dead, DeadValues::Unmarked(live_values) if live_values.is_live(id));
         let sweep = |first| cache.borrow_mut().sweep_values(shard, first, SWEPT_VALUES, is_live);
         let mut next = sweep(0);
         while let Some(first) = next {

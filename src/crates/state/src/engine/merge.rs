@@ -22,7 +22,7 @@ use super::frozen::Frozen;
 use super::run_merge::RunMerge;
 use super::step::{MergeError, MergeStep};
 use super::table::{Block, BlockHandle, Chunk, Footer, TableId, TableIndex, TableWriter};
-use super::values::{Collection, Marks, Separation, Separator, ValueTable};
+use super::values::{Collection, LiveValues, Separation, Separator, ValueTable};
 
 /// A merge in progress.
 pub struct Merge {
@@ -54,10 +54,10 @@ impl Merge {
         Self { work: Work::Runs(Box::new(RunMerge::new(frozen, salt))), requested: None, is_finished: false }
     }
 
-    /// Starts to copy the values of neighbouring files into one, except those that `marks` know to be dead.
+    /// Starts to copy the values of neighbouring files into one, except those that `live_values` knows to be dead.
     #[must_use]
-    pub fn of_values(inputs: Vec<Rc<ValueTable>>, marks: Option<Rc<Marks>>, id: TableId) -> Self {
-        let work = Work::Values(Box::new(Collection::new(inputs, marks, id)));
+    pub fn of_values(inputs: Vec<Rc<ValueTable>>, live_values: Option<Rc<LiveValues>>, id: TableId) -> Self {
+        let work = Work::Values(Box::new(Collection::new(inputs, live_values, id)));
         Self { work, requested: None, is_finished: false }
     }
 
@@ -80,9 +80,9 @@ impl Merge {
     }
 
     /// Makes a new full merge mark the values that its run refers to.
-    pub fn mark(&mut self, marks: Marks) {
+    pub fn mark(&mut self, live_values: LiveValues) {
         assert!(self.runs().frozen().is_full(), "only a full merge sees all references");
-        self.runs().output.marks = Some(marks);
+        self.runs().output.live_values = Some(live_values);
     }
 
     /// Makes a new merge drop the entries whose values have these ids, which are sorted.
@@ -171,9 +171,9 @@ impl Merge {
         }
     }
 
-    /// The marks of a finished merge.
-    pub fn take_marks(&mut self) -> Option<Marks> {
-        if let Work::Runs(merge) = &mut self.work { merge.output.marks.take() } else { None }
+    /// The live values of a finished merge.
+    pub fn take_live_values(&mut self) -> Option<LiveValues> {
+        if let Work::Runs(merge) = &mut self.work { merge.output.live_values.take() } else { None }
     }
 
     /// The last page of the new table, once the table is complete and all output was taken.

@@ -21,7 +21,7 @@ use super::run::RunFacts;
 use super::step::{MergeError, MergeStep};
 use super::sums::Sums;
 use super::table::{Block, BlockHandle, Data, TableId, TableMeta, TableWriter, Tuple, TupleValue};
-use super::values::{Marks, Separator};
+use super::values::{LiveValues, Separator};
 
 /// The cost of an entry in a step's budget in addition to its key and inline value.
 const ENTRY_COST_BYTES: usize = 64;
@@ -78,7 +78,7 @@ pub(super) struct Output {
     pub(super) writer: TableWriter,
     counts: Counts,
     pub(super) separator: Option<Separator>,
-    pub(super) marks: Option<Marks>,
+    pub(super) live_values: Option<LiveValues>,
     /// Values from memory that were separated, for the cache.
     pub(super) separated: Vec<Block>,
     /// Entries that refer to these ids are dropped. They are sorted.
@@ -93,7 +93,7 @@ impl RunMerge {
             writer: TableWriter::new(TableId { shard: frozen.shard(), salt }, entries.min(frozen.entries())),
             counts: Counts::new(!frozen.is_full()),
             separator: None,
-            marks: None,
+            live_values: None,
             separated: Vec::new(),
             lost_values: Vec::new(),
             frozen,
@@ -258,8 +258,8 @@ impl Output {
             }
         }
         // Only entries that reach the output are marked. A collection may free the values of the others.
-        if let (Some(marks), TupleValue::Separate(reference)) = (&mut self.marks, &tuple.value) {
-            marks.mark(reference);
+        if let (Some(live_values), TupleValue::Separate(reference)) = (&mut self.live_values, &tuple.value) {
+            live_values.mark(reference);
         }
         self.writer.push_tuple(&tuple);
         if let Fate::Counted(delta) = fate {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use distribkv_base::planted::Planted;
 
 use super::table::{Block, BlockHandle, Footer, PAGE_BYTES, Section, TableId, TableIndex};
-use super::values::{Marks, Separation, ValueTable};
+use super::values::{LiveValues, Separation, ValueTable};
 use super::{BlockSource, Frozen, Merge, MergeStep, SharedHeads};
 
 /// The blocks of an operation's last request. Nothing else is cached.
@@ -46,8 +46,8 @@ pub(crate) struct TestFiles {
     pub(crate) values: Vec<Rc<ValueTable>>,
     /// The length from which full merges and flushes separate values, if they do.
     pub(crate) value_bytes_min: Option<usize>,
-    /// The marks of the last full merge.
-    pub(crate) marks: Option<Marks>,
+    /// The live values of the last full merge.
+    pub(crate) live_values: Option<LiveValues>,
     next_id: u64,
     next_salt: u64,
     pub(crate) lost: Arc<AtomicBool>,
@@ -82,28 +82,29 @@ impl TestFiles {
     /// Writes a run without a block. Returns its salt.
     pub(crate) fn write(&mut self, frozen: Frozen, skipped: Option<BlockHandle>) -> u64 {
         let (salt, ids) = (self.next_salt, self.next_id..self.next_id + frozen.entries());
-        let marks =
-            frozen.is_full().then(|| Marks::new(self.values.iter().map(|file| file.ids().start), ids.start));
+        let live_values = frozen
+            .is_full()
+            .then(|| LiveValues::new(self.values.iter().map(|file| file.ids().start), ids.start));
         self.next_id = ids.end;
         let value_bytes_min = if frozen.is_spill() { None } else { self.value_bytes_min };
         let mut merge = Merge::new(frozen, None, salt);
-        if let Some(marks) = marks {
-            merge.mark(marks);
+        if let Some(live_values) = live_values {
+            merge.mark(live_values);
         }
         if let Some(value_bytes_min) = value_bytes_min {
             merge.separate(Separation { value_bytes_min, file_bytes_max: 20_000, ids });
         }
         self.run(&mut merge, skipped);
-        self.marks = merge.take_marks();
+        self.live_values = merge.take_live_values();
         salt
     }
 
     /// Copies the marked values of each `count` neighbouring files into one.
-    pub(crate) fn collect(&mut self, marks: Marks, count: usize) {
-        let marks = Rc::new(marks);
+    pub(crate) fn collect(&mut self, live_values: LiveValues, count: usize) {
+        let live_values = Rc::new(live_values);
         for inputs in std::mem::take(&mut self.values).chunks(count) {
             let id = TableId { shard: inputs[0].index().footer().header.shard, salt: self.next_salt };
-            self.run(&mut Merge::of_values(inputs.to_vec(), Some(Rc::clone(&marks)), id), None);
+            self.run(&mut Merge::of_values(inputs.to_vec(), Some(Rc::clone(&live_values)), id), None);
         }
         self.values.retain(|file| file.content().values > 0);
     }

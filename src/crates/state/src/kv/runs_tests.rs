@@ -165,7 +165,7 @@ impl Shard {
         let frozen = self.state.freeze_runs(runs, count.min(runs.len()), &trailer).expect("it is intact");
         let salt = self.files.write(frozen.clone(), None);
         self.state.install_merged(&frozen, self.files.open(salt).0);
-        self.files.marks.take().into_iter().for_each(|marks| self.files.collect(marks, 2));
+        self.files.live_values.take().into_iter().for_each(|live_values| self.files.collect(live_values, 2));
     }
 
     pub(super) fn reopen(&mut self) {

@@ -22,7 +22,7 @@ use super::table;
 use crate::Config;
 use crate::engine::held::Held;
 use crate::engine::table::{BlockHandle, TableError, TableIndex, TableMeta};
-use crate::engine::values::Marks;
+use crate::engine::values::LiveValues;
 use crate::engine::{BlockSource, Frozen, Retired, Run};
 
 /// The cost of consecutive entries after which applying pauses. Each entry has its own budget, so a backlog
@@ -394,11 +394,11 @@ impl MvccState {
     }
 
     /// Marks the values that the event window refers to.
-    pub(crate) fn mark_window(&self, marks: &mut Marks) {
+    pub(crate) fn mark_window(&self, live_values: &mut LiveValues) {
         if self.config.planted.is(PlantedBug::WindowValueCollected) {
             return;
         }
-        self.store.window.mark(marks);
+        self.store.window.mark(live_values);
     }
 
     /// The replaced values that have left the event window since the last call.

@@ -15,7 +15,7 @@ use crate::engine::Released;
 use crate::engine::memtable::WARM_KEYS;
 use crate::engine::prefetch::prefetch_for_drop;
 use crate::engine::table::ValueRef;
-use crate::engine::values::Marks;
+use crate::engine::values::LiveValues;
 
 /// The size of the window unless the driver sets another.
 pub const WINDOW_BYTES_MIN: usize = 16 << 20;
@@ -134,9 +134,9 @@ impl Window {
     }
 
     /// Marks the values that the events refer to.
-    pub(super) fn mark(&self, marks: &mut Marks) {
+    pub(super) fn mark(&self, live_values: &mut LiveValues) {
         for reference in self.events.iter().filter_map(Recent::reference) {
-            marks.mark(reference);
+            live_values.mark(reference);
         }
     }
 }

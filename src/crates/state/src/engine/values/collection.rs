@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use super::writer::ValueWriter;
-use super::{Marks, ValueTable, handle_of};
+use super::{LiveValues, ValueTable, handle_of};
 use crate::engine::step::{MergeError, MergeStep};
 use crate::engine::sums::Sums;
 use crate::engine::table::{Block, TableId, TableWriter};
@@ -14,7 +14,7 @@ use crate::engine::table::{Block, TableId, TableWriter};
 pub(in crate::engine) struct Collection {
     /// In the order of their ids. Not empty.
     inputs: Vec<Rc<ValueTable>>,
-    marks: Option<Rc<Marks>>,
+    live_values: Option<Rc<LiveValues>>,
     next_input: usize,
     next_block: usize,
     /// The values that were copied from the current input.
@@ -26,12 +26,16 @@ pub(in crate::engine) struct Collection {
 }
 
 impl Collection {
-    pub(in crate::engine) fn new(inputs: Vec<Rc<ValueTable>>, marks: Option<Rc<Marks>>, id: TableId) -> Self {
+    pub(in crate::engine) fn new(
+        inputs: Vec<Rc<ValueTable>>,
+        live_values: Option<Rc<LiveValues>>,
+        id: TableId,
+    ) -> Self {
         assert!(!inputs.is_empty(), "a collection without inputs");
         let writer = ValueWriter::new(id);
         Self {
             inputs,
-            marks,
+            live_values,
             next_input: 0,
             next_block: 0,
             copied: 0,
@@ -55,7 +59,7 @@ impl Collection {
             if self.next_block < input.index.blocks() {
                 return Ok(Some(MergeStep::Block(input.index.handle(self.next_block))));
             }
-            let live = self.marks.as_ref().and_then(|marks| marks.live_in(&input.ids));
+            let live = self.live_values.as_ref().and_then(|live_values| live_values.live_in(&input.ids));
             let wanted = live.unwrap_or(input.content()).values;
             let found = std::mem::take(&mut self.copied);
             if wanted != found && !self.is_lossy {
@@ -75,12 +79,12 @@ impl Collection {
         self.next_block += 1;
         self.is_lossy |= block.is_none();
         let ids = self.inputs[self.next_input].ids();
-        let marks = self.marks.as_ref().filter(|marks| marks.live_in(&ids).is_some());
+        let live_values = self.live_values.as_ref().filter(|live_values| live_values.live_in(&ids).is_some());
         for record in block.into_iter().flat_map(Block::iter) {
             // A record that is malformed or out of order is left out, which the count detects.
             let id = handle_of(&record).and_then(|handle| handle.value_id());
             let id = id.filter(|id| ids.contains(id) && Some(*id) > self.last_id);
-            if id.is_some_and(|id| marks.is_none_or(|marks| marks.is_live(id))) {
+            if id.is_some_and(|id| live_values.is_none_or(|live_values| live_values.is_live(id))) {
                 self.writer.push(&record);
                 (self.last_id, self.copied) = (id, self.copied + 1);
             }

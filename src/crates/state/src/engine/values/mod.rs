@@ -12,11 +12,11 @@
 //! Ids are local to a replica and enter no digest. They increase with every flush, so old values gather in
 //! old files.
 //!
-//! Only a full merge decides which values are dead: see [`Marks`]. A collection then copies the live records
+//! Only a full merge decides which values are dead: see [`LiveValues`]. A collection then copies the live records
 //! of some neighbouring files into one. Ids stay, so no run and no cache entry changes.
 
 mod collection;
-mod marks;
+mod live;
 mod writer;
 
 use std::ops::Range;
@@ -26,7 +26,7 @@ use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, Reader};
 
 pub(super) use self::collection::Collection;
-pub use self::marks::{Live, Marks};
+pub use self::live::{Live, LiveValues};
 pub use self::writer::Separation;
 pub(crate) use self::writer::Separator;
 use super::digest;

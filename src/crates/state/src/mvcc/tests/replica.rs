@@ -143,9 +143,9 @@ impl Replica {
 
     /// Collects the values that the last merge has found to be dead.
     fn collect(&mut self) {
-        if let Some(mut marks) = self.files.marks.take() {
-            self.state.mark_window(&mut marks);
-            self.files.collect(marks, 3);
+        if let Some(mut live_values) = self.files.live_values.take() {
+            self.state.mark_window(&mut live_values);
+            self.files.collect(live_values, 3);
         }
     }
 

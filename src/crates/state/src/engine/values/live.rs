@@ -20,7 +20,7 @@ pub struct Live {
 
 /// The live ids below a limit.
 #[derive(Debug)]
-pub struct Marks {
+pub struct LiveValues {
     /// Ids from here on may belong to entries that the merge has not seen.
     limit: u64,
     /// For each 64 ids with a mark, their bits.
@@ -29,8 +29,8 @@ pub struct Marks {
     files: Vec<(u64, Live)>,
 }
 
-impl Marks {
-    /// No marks yet for the files with these first ids, which ascend.
+impl LiveValues {
+    /// No live values yet for the files with these first ids, which ascend.
     #[must_use]
     pub fn new(files: impl Iterator<Item = u64>, limit: u64) -> Self {
         Self { limit, words: BTreeMap::new(), files: files.map(|first| (first, Live::default())).collect() }
