@@ -24,14 +24,14 @@ type job struct {
 	isDone  bool
 }
 
-// A call is a job in a lane. Its caller and a worker share it.
+// A call is a job in a batcher. Its caller and a worker share it.
 type call struct {
-	lane  *lane
-	limit context.Context // ends with the lane, or at Config.Timeout
-	kind  wire.Field
-	key   string
-	size  int
-	done  chan struct{} // closed after outcome or err is set
+	batcher *batcher
+	limit   context.Context // ends with the batcher, or at Config.Timeout
+	kind    wire.Field
+	key     string
+	size    int
+	done    chan struct{} // closed after outcome or err is set
 
 	mu            sync.Mutex
 	encoded       wire.Message // nil after the caller has left
@@ -44,7 +44,7 @@ type call struct {
 func (c *call) claim() wire.Message {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.mayBeExecuted = c.lane.access == write
+	c.mayBeExecuted = c.batcher.access == write
 	return c.encoded
 }
 
@@ -76,7 +76,7 @@ func (c *call) interruption(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// await returns the result, or false if the lane has ended without executing the operation.
+// await returns the result, or false if the batcher has ended without executing the operation.
 func (c *call) await(ctx context.Context) (Result, bool) {
 	select {
 	case <-c.done:
@@ -92,7 +92,8 @@ func (c *call) await(ctx context.Context) (Result, bool) {
 	case c.err != nil:
 		return Result{Err: c.err}, true
 	case c.interruption(ctx) != nil:
-		return Result{Err: interrupted(c.interruption(ctx), c.lane.lastFailure.Load(), c.mayBeExecuted)}, true
+		last := c.batcher.lastFailure.Load()
+		return Result{Err: interrupted(c.interruption(ctx), last, c.mayBeExecuted)}, true
 	case c.mayBeExecuted:
 		err := fmt.Errorf("%w: the Clerk was closed, or the cluster was replaced", ErrOutcomeUnknown)
 		return Result{Err: err}, true
@@ -105,31 +106,31 @@ func newJob(op *Op) (job, error) {
 	return job{encoded: encoded, kind: op.kind, key: op.key, access: op.access(), isDone: err != nil}, err
 }
 
-// submit queues a call for the job, and waits for room if the lane is full.
+// submit queues a call for the job, and waits for room if the batcher is full.
 func (j *job) submit(ctx context.Context, t *table, deadline time.Time, isSingle bool) error {
-	lane := &t.shardOf(j.key).lanes[j.access]
-	j.call = &call{lane: lane, kind: j.kind, key: j.key, size: len(j.encoded), encoded: j.encoded}
-	j.call.limit, j.call.done = lane.until(deadline), make(chan struct{})
+	batcher := &t.shardOf(j.key).batchers[j.access]
+	j.call = &call{batcher: batcher, kind: j.kind, key: j.key, size: len(j.encoded), encoded: j.encoded}
+	j.call.limit, j.call.done = batcher.until(deadline), make(chan struct{})
 	if err := j.call.interruption(ctx); err != nil {
-		return interrupted(err, lane.lastFailure.Load(), false)
+		return interrupted(err, batcher.lastFailure.Load(), false)
 	}
 	// This is much cheaper than the select below.
 	select {
-	case lane.queue <- j.call:
-		lane.dispatch(isSingle)
+	case batcher.queue <- j.call:
+		batcher.dispatch(isSingle)
 		return nil
 	default:
 	}
 	select {
-	case lane.queue <- j.call:
-		lane.dispatch(isSingle)
+	case batcher.queue <- j.call:
+		batcher.dispatch(isSingle)
 		return nil
 	case <-j.call.limit.Done():
 	case <-ctx.Done():
 	}
 	if err := j.call.interruption(ctx); err != nil {
 		full := &failure{kind: ErrOverloaded, text: "the Clerk's queue for the shard is full"}
-		return interrupted(err, cmp.Or(lane.lastFailure.Load(), full), false)
+		return interrupted(err, cmp.Or(batcher.lastFailure.Load(), full), false)
 	}
 	return nil
 }

@@ -10,7 +10,7 @@ package distribkv
 
 // The way of a call:
 //
-//	Op -> call -> lane of a shard -> worker: batch, session -> pool -> connection, stream -> node
+//	Op -> call -> batcher of a shard -> worker: batch, session -> pool -> connection, stream -> node
 
 import (
 	"cmp"

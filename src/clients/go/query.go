@@ -8,7 +8,8 @@ import (
 	"distribkv.example/distribkv/internal/wire"
 )
 
-// A query sends reads that have no lane: a ping, or the pages of a scan. All its answers are of one cluster.
+// A query sends reads that have no batcher: a ping, or the pages of a scan. All its answers are of one
+// cluster.
 type query struct {
 	clerk   *Clerk
 	cluster identity // of the previous answer

@@ -234,10 +234,10 @@ func TestLargeReadsStayUnary(t *testing.T) {
 }
 
 func TestBatchOfReadsIsUnaryIfItsAnswerWillBeLarge(t *testing.T) {
-	var l lane
-	l.noteReads(3000, 10)
-	want(t, l.fitsStream(1000, 200), true)
-	want(t, l.fitsStream(1000, 250), false)
+	var b batcher
+	b.noteReads(3000, 10)
+	want(t, b.fitsStream(1000, 200), true)
+	want(t, b.fitsStream(1000, 250), false)
 }
 
 func TestNewLoginReplacesTheStream(t *testing.T) {

@@ -68,7 +68,7 @@ func async[T any](run func() T) <-chan T {
 	return result
 }
 
-func queuedWrites(clerk *Clerk) int { return len(clerk.table.Load().shards[0].lanes[write].queue) }
+func queuedWrites(clerk *Clerk) int { return len(clerk.table.Load().shards[0].batchers[write].queue) }
 
 // holdWrites keeps a write in flight until release is called, so that further ones queue up.
 func holdWrites(t *testing.T, f *fake, clerk *Clerk) (release func(), held <-chan error) {

@@ -27,7 +27,7 @@ type shard struct {
 	id       uint64
 	lastSlot uint32
 	leader   atomic.Uint64 // a node id; 0: unknown
-	lanes    [len(workersOf)]lane
+	batchers [len(workersOf)]batcher
 }
 
 // slotOf implements the hash at the top of kv.proto.
@@ -53,16 +53,16 @@ func (c *Clerk) newTable(cluster identity, shards []*shard) *table {
 	t := &table{cluster: cluster, shards: shards, cancel: cancel}
 	for _, s := range shards {
 		for kind, workers := range workersOf {
-			s.lanes[kind] = lane{
+			s.batchers[kind] = batcher{
 				ctx:    ctx,
 				access: access(kind),
 				queue:  make(chan *call, queuedCallsMax),
 				slack:  c.config.Timeout / slackDivisor,
 			}
 			for range workers {
-				c.tasks.Go(newWorker(c, cluster, s, &s.lanes[kind]).run)
+				c.tasks.Go(newWorker(c, cluster, s, &s.batchers[kind]).run)
 			}
-			context.AfterFunc(ctx, s.lanes[kind].stopWorkers)
+			context.AfterFunc(ctx, s.batchers[kind].stopWorkers)
 		}
 	}
 	return t

@@ -19,17 +19,17 @@ const (
 	acknowledgeAttemptsMax = 3
 )
 
-// A worker sends the calls of a lane, one batch at a time. Its attempts do not depend on the contexts of the
-// callers, so one caller's deadline fails no other call.
+// A worker sends the calls of a batcher, one batch at a time. Its attempts do not depend on the contexts of
+// the callers, so one caller's deadline fails no other call.
 //
 // Invariants:
 //   - After a lost attempt, a batch of writes is resent byte for byte, and only to the same cluster. It ends
 //     with its answer or with ErrOutcomeUnknown.
 //   - Any other batch is encoded again for each attempt, without the calls whose callers have left.
-//   - Only the holder of the worker's turn uses its fields. The turn passes between the lane's idle list, a
-//     caller, the stream with its item, and the worker's goroutine. Only the last may block.
+//   - Only the holder of the worker's turn uses its fields. The turn passes between the batcher's idle list,
+//     a caller, the stream with its item, and the worker's goroutine. Only the last may block.
 type worker struct {
-	*lane
+	*batcher
 	clerk   *Clerk
 	cluster identity
 	shard   *shard
@@ -59,10 +59,10 @@ type flight struct {
 	failure *failure // nil if the stream has not taken the item
 }
 
-func newWorker(c *Clerk, cluster identity, s *shard, l *lane) *worker {
-	w := &worker{lane: l, clerk: c, cluster: cluster, shard: s, turn: make(chan struct{}, 1)}
+func newWorker(c *Clerk, cluster identity, s *shard, b *batcher) *worker {
+	w := &worker{batcher: b, clerk: c, cluster: cluster, shard: s, turn: make(chan struct{}, 1)}
 	w.flight.item.done = w.finishItem
-	l.idle = append(l.idle, w)
+	b.idle = append(b.idle, w)
 	return w
 }
 
@@ -276,7 +276,7 @@ func (w *worker) attempt(b *batch, timeout time.Duration) *failure {
 		return f
 	}
 	if conn.cluster != w.cluster {
-		// Success ends this lane. The callers then move to the new table.
+		// Success ends this batcher. The callers then move to the new table.
 		f = w.clerk.loadTable(w.clerk.ctx, conn, timeout)
 	} else if f = w.prepare(conn, b, timeout); f == nil {
 		f = w.send(conn, b, timeout)

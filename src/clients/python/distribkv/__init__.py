@@ -9,7 +9,7 @@
     _blocking -> _blocking_driver -> the rules -> _blocking_channel
     _asyncio  -> _asyncio_driver  -> the rules -> grpc.aio
 
-The rules are `_router -> _lanes -> _cluster -> _connection`. They do their I/O only through `_network`.
+The rules are `_router -> _batchers -> _cluster -> _connection`. They do their I/O only through `_network`.
 `_waits` adds the waits for a change, which have their own connections.
 """
 

@@ -56,7 +56,8 @@ class AsyncChannel:
                 raise DecodeError
             return method.parse(answer)
         except grpc.aio.AioRpcError as status:
-            # A lane keeps its failure. These refer to the call, which keeps a closed channel's socket open.
+            # A batcher keeps its failure. These refer to the call, which keeps a closed channel's socket
+            # open.
             status.__traceback__ = status.__context__ = None
             raise judge(self._address, method, status) from None
         except DecodeError:

@@ -62,7 +62,7 @@ class BlockingChannel(PublicChannel):
             raise
         self._started += 1
         if not self._is_polling:
-            # The other lanes start their calls first.
+            # The other batchers start their calls first.
             self._is_polling = True
             end.get_loop().call_soon(self._start_polling)
         if is_download:

@@ -1,7 +1,8 @@
 """Runs the rules for blocking callers.
 
-A caller that finds its lane idle sends the batch itself, and wakes no thread: see `_offer`. Any other caller
-gives its call to the loop of `_threads`, and waits. Under gevent all do, because grpcio would block the hub.
+A caller that finds its batcher idle sends the batch itself, and wakes no thread: see `_offer`. Any other
+caller gives its call to the loop of `_threads`, and waits. Under gevent all do, because grpcio would block
+the hub.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from . import _fork
+from ._batchers import abandoned
 from ._blocking_channel import BlockingChannel, BlockingNetwork
 from ._clock import monotonic
 from ._errors import ClosedError, ForkedError
 from ._grpcio import may_have_plugin
-from ._lanes import abandoned
 from ._native import is_gevent_active, thread_id
 from ._offer import Offer
 from ._operations import Call
@@ -58,7 +59,7 @@ class Runtime:
         reply: Reply[T] = new_reply()
         call.future = reply
         call.deadline = now + timeout
-        # Calls that are on their way to a lane come first.
+        # Calls that are on their way to a batcher come first.
         may_send = self.threads.is_idle() and type(reply) is Reply and thread not in self._sending
         offer = router.offer_for(call) if may_send else None
         if offer is None:
@@ -97,7 +98,7 @@ class Runtime:
                 with _fork.postponed():
                     return self.wait(reply, start)
             if suspended := self._sending.get(thread_id()):
-                # This is a signal handler or a finalizer, so the lane must not wait for this thread.
+                # This is a signal handler or a finalizer, so the batcher must not wait for this thread.
                 offer, call = suspended
                 self.threads.post(partial(offer.report, call, abandoned()))
             if start:

@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from ._batchers import CALL_BYTES
 from ._errors import Error, PartialError
-from ._lanes import CALL_BYTES
 from ._operations import Call, Future
 
 MANY_BYTES_MAX = 4 << 20
@@ -50,7 +50,7 @@ class Many:
         self._room += size
         self._missing -= 1
         if (self._waiting or not self._missing) and not self._is_scheduled:
-            # A lane calls this while it iterates over its calls.
+            # A batcher calls this while it iterates over its calls.
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self.advance)
 

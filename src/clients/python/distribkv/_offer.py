@@ -1,9 +1,9 @@
-"""Lets blocking callers send the next batch of an idle lane themselves, one at a time.
+"""Lets blocking callers send the next batch of an idle batcher themselves, one at a time.
 
 A caller may be interrupted at any point, or be suspended by a signal handler. So it takes no lock, and never
-changes the lane. It makes two atomic steps: it claims a turn, and after a plain answer it adds the next turn.
-The lane withdraws its offer by making the missing step itself. If a caller has the last turn, the lane adopts
-that call as its batch in flight, with the same bytes and request id.
+changes the batcher. It makes two atomic steps: it claims a turn, and after a plain answer it adds the next
+turn. The batcher withdraws its offer by making the missing step itself. If a caller has the last turn, the
+batcher adopts that call as its batch in flight, with the same bytes and request id.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ class Offer:
     # The last turn, or the one before it.
     turn: Turn
     session: int | None
-    # The lane must renew a session that was unused for longer.
+    # The batcher must renew a session that was unused for longer.
     idle_time_max: float
     expires_at: float
     # An answer is plain if this node has executed it, and it is no longer than this.
     node_id: int
     answer_bytes_max: int
-    # Gives the lane the result of any attempt that has not added a turn. It runs on the lane's loop.
+    # Gives the batcher the result of any attempt that has not added a turn. It runs on the batcher's loop.
     report: Callable[[Call[Any], Report], None]
 
     def claim(self, call: Call[Any], now: float) -> bytes | None:
@@ -67,7 +67,7 @@ class Offer:
         return call.data if self.session is None else call.data + stamp(self.session, turn.sequence + 1)
 
     def complete(self, response: pb.ShardBatchResponse, sent_at: float, now: float) -> bool:
-        """Ends the caller's turn. Returns false if the lane needs the answer."""
+        """Ends the caller's turn. Returns false if the batcher needs the answer."""
         if len(response.outcomes) != 1 or response.header.node_id != self.node_id:
             return False
         following = Turn(self.turn.sequence + 1, sent_at, now)

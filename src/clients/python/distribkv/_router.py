@@ -1,4 +1,4 @@
-"""Admits the calls of a Clerk, and gives each to the lane of its shard."""
+"""Admits the calls of a Clerk, and gives each to the batcher of its shard."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -8,10 +8,10 @@ from grpc import StatusCode
 
 from . import _clock, _log
 from . import _errors as errors
+from ._batchers import NO_ANSWER, Budget, ShardBatcher, TableBatcher, fail
 from ._clock import monotonic
 from ._cluster import Cluster
 from ._connection import Connection
-from ._lanes import NO_ANSWER, Budget, ShardLane, TableLane, fail
 from ._many import MANY_BYTES_MAX, Many
 from ._network import Network
 from ._offer import Offer
@@ -34,25 +34,25 @@ class Router:
         self.waits = Waits(self.cluster, network, self.admit)
         self.is_closed = False
         self._budget = Budget(options.queue_bytes_max)
-        self._table_lane = TableLane(self.cluster, self._budget, self._on_table)
+        self._table_batcher = TableBatcher(self.cluster, self._budget, self._on_table)
         # By shard and mode. Empty while the table is missing.
-        self._lanes: dict[int, list[ShardLane]] = {}
-        self._lanes_of_slot: list[list[ShardLane]] = []
+        self._batchers: dict[int, list[ShardBatcher]] = {}
+        self._batchers_of_slot: list[list[ShardBatcher]] = []
         self._makes_offers = makes_offers
         self._closing: asyncio.Task[None] | None = None
 
     def offer_for(self, call: Call[Any]) -> Offer | None:
         """The only method that any thread may call."""
-        lanes = self._lanes_of_slot
-        if lanes and 0 < len(call.key) <= KEY_BYTES_MAX and len(call.data) <= BATCH_BYTES_MAX:
-            return lanes[slot_of(call.key)][call.mode].offer
+        batchers = self._batchers_of_slot
+        if batchers and 0 < len(call.key) <= KEY_BYTES_MAX and len(call.data) <= BATCH_BYTES_MAX:
+            return batchers[slot_of(call.key)][call.mode].offer
         return None
 
     async def ping(self, timeout: float | None) -> None:
         await self.read(lambda connection, time: self.cluster.call(connection, SHARDS, b"", time), timeout)
 
     async def read(self, send: Callable[[Connection, float], Awaitable[T]], timeout: float | None) -> T:
-        """Retries a read that has no lane. `send` gets a connection to any node, and a timeout."""
+        """Retries a read that has no batcher. `send` gets a connection to any node, and a timeout."""
         deadline = monotonic() + self.options.timeout_of(timeout)
         attempt_timeout = self.options.attempt_timeout
 
@@ -104,44 +104,51 @@ class Router:
             fail(
                 [call], errors.OverloadedError, "the unsent calls of this Clerk have reached queue_bytes_max"
             )
-        elif self._lanes:
-            self._lanes_of_slot[slot_of(call.key)][call.mode].add(call)
+        elif self._batchers:
+            self._batchers_of_slot[slot_of(call.key)][call.mode].add(call)
         else:
-            self._table_lane.add(call)
+            self._table_batcher.add(call)
 
     def _on_table(self, calls: list[Call[Any]]) -> None:
-        self._lanes = {
-            shard: [ShardLane(self.cluster, self._budget, shard, mode, self._makes_offers) for mode in Mode]
+        self._batchers = {
+            shard: [
+                ShardBatcher(self.cluster, self._budget, shard, mode, self._makes_offers) for mode in Mode
+            ]
             for shard in set(self.cluster.shard_of_slot)
         }
-        self._lanes_of_slot = [self._lanes[shard] for shard in self.cluster.shard_of_slot]
+        self._batchers_of_slot = [self._batchers[shard] for shard in self.cluster.shard_of_slot]
         for call in calls:
-            self._lanes_of_slot[slot_of(call.key)][call.mode].add(call)
+            self._batchers_of_slot[slot_of(call.key)][call.mode].add(call)
 
     def _withdraw_offers(self) -> None:
-        for lane in self._all_lanes():
-            lane.withdraw_offer()
+        for batcher in self._all_batchers():
+            batcher.withdraw_offer()
 
     def _on_cluster_replaced(self) -> None:
         """Drops the sessions, whose ids the new cluster gives to other clients, and reroutes all calls."""
         self.waits.restart()
-        calls = self._stop_lanes("the endpoints now lead to another cluster")
+        calls = self._stop_batchers("the endpoints now lead to another cluster")
         for session in self._sessions():
             session.forget()
-        self._table_lane = TableLane(self.cluster, self._budget, self._on_table)
-        self._lanes = {}
-        self._lanes_of_slot = []
+        self._table_batcher = TableBatcher(self.cluster, self._budget, self._on_table)
+        self._batchers = {}
+        self._batchers_of_slot = []
         for call in calls:
-            self._table_lane.add(call)
+            self._table_batcher.add(call)
 
-    def _all_lanes(self) -> list[TableLane | ShardLane]:
-        return [self._table_lane, *(lane for lanes in self._lanes.values() for lane in lanes)]
+    def _all_batchers(self) -> list[TableBatcher | ShardBatcher]:
+        return [
+            self._table_batcher,
+            *(batcher for batchers in self._batchers.values() for batcher in batchers),
+        ]
 
     def _sessions(self) -> list[Session]:
-        return [lane.session for lanes in self._lanes.values() for lane in lanes if lane.session]
+        return [
+            batcher.session for batchers in self._batchers.values() for batcher in batchers if batcher.session
+        ]
 
-    def _stop_lanes(self, cause: str) -> list[Call[Any]]:
-        return [call for lane in self._all_lanes() for call in lane.stop(cause)]
+    def _stop_batchers(self, cause: str) -> list[Call[Any]]:
+        return [call for batcher in self._all_batchers() for call in batcher.stop(cause)]
 
     async def close(self) -> None:
         self.is_closed = True
@@ -152,8 +159,10 @@ class Router:
         self.waits.close()
         self._withdraw_offers()
         deadline = monotonic() + self.options.attempt_timeout
-        while (tasks := [lane.task for lane in self._all_lanes() if lane.task]) and monotonic() < deadline:
+        while (
+            tasks := [batcher.task for batcher in self._all_batchers() if batcher.task]
+        ) and monotonic() < deadline:
             await _clock.wait(tasks, deadline - monotonic())
-        fail(self._stop_lanes(CLOSED), errors.ClosedError, CLOSED)
+        fail(self._stop_batchers(CLOSED), errors.ClosedError, CLOSED)
         await asyncio.gather(*(session.close() for session in self._sessions()))
         await self.cluster.close()

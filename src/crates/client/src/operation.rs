@@ -87,7 +87,7 @@ impl Operation {
             Self::Get(request) if stale(request.consistency) => Kind::ReadAnywhere,
             Self::GetTtl(request) if stale(request.consistency) => Kind::ReadAnywhere,
             Self::GetTtl(_) | Self::Get(_) | Self::ScanPart { .. } | Self::Shards => Kind::Read,
-            Self::Batch(_) => unreachable!("a batch has the kind of its lane"),
+            Self::Batch(_) => unreachable!("a batch has the kind of its batcher"),
             _ if self.txn().is_some_and(only_reads) => Kind::Read,
             Self::Put(_)
             | Self::Append(_)

@@ -14,7 +14,7 @@ use crate::operation::Operation;
 /// What the operations of a batch have in common. So a slow shard delays no other, and a read waits for no
 /// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LaneId {
+pub(super) struct BatcherId {
     /// A guess while there is no routing table. `None`: the operation cannot be part of a batch.
     pub(super) shard: Option<ShardId>,
     pub(super) kind: Kind,
@@ -32,7 +32,7 @@ pub(super) struct Member {
 }
 
 pub(super) struct Batch {
-    pub(super) lane: LaneId,
+    pub(super) batcher: BatcherId,
     /// The only operation, or all of them as a batch. `None` while the policy has it.
     pub(super) payload: Option<Operation>,
     pub(super) members: Vec<Member>,
@@ -45,8 +45,8 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(lane: LaneId, deadline: Duration, ticket: Arc<Ticket>) -> Self {
-        Self { lane, payload: None, members: Vec::new(), bytes: 0, deadline, is_split: false, ticket }
+    pub(super) fn new(batcher: BatcherId, deadline: Duration, ticket: Arc<Ticket>) -> Self {
+        Self { batcher, payload: None, members: Vec::new(), bytes: 0, deadline, is_split: false, ticket }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -74,10 +74,10 @@ impl Batch {
         self,
         part_of: impl Fn(usize, &Member, &Operation) -> K,
     ) -> BTreeMap<K, Self> {
-        let Self { lane, payload, members, deadline, is_split, ticket, .. } = self;
+        let Self { batcher, payload, members, deadline, is_split, ticket, .. } = self;
         let mut parts = BTreeMap::new();
         for (at, (member, operation)) in members.into_iter().zip(operations_of(payload)).enumerate() {
-            let empty = || Self { is_split, ..Self::new(lane, deadline, Arc::clone(&ticket)) };
+            let empty = || Self { is_split, ..Self::new(batcher, deadline, Arc::clone(&ticket)) };
             parts.entry(part_of(at, &member, &operation)).or_insert_with(empty).push(member, operation);
         }
         parts
@@ -85,12 +85,12 @@ impl Batch {
 
     /// One batch for each operation.
     pub(super) fn singles(self) -> impl Iterator<Item = Self> {
-        let Self { lane, payload, members, deadline, ticket, .. } = self;
+        let Self { batcher, payload, members, deadline, ticket, .. } = self;
         members.into_iter().zip(operations_of(payload)).map(move |(member, operation)| Self {
             payload: Some(operation),
             members: vec![member],
             bytes: member.bytes,
-            ..Self::new(lane, deadline, Arc::clone(&ticket))
+            ..Self::new(batcher, deadline, Arc::clone(&ticket))
         })
     }
 

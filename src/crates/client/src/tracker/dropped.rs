@@ -26,7 +26,7 @@ impl Dropped {
         for (batch, operations) in batches.filter(|(batch, _)| batch.ticket.has_dropped()) {
             for (member, operation) in batch.members.iter().zip(&*operations.members()) {
                 if let Some(number) = batch.ticket.dropped_after(member.place) {
-                    dropped.add(number, batch.lane.kind, operation);
+                    dropped.add(number, batch.batcher.kind, operation);
                 }
             }
         }

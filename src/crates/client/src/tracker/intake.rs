@@ -9,7 +9,7 @@ use std::time::Duration;
 use distribkv_base::ids::Slot;
 use distribkv_base::slot::{shard_of, slot_of};
 
-use super::batch::{Batch, LaneId, Member};
+use super::batch::{Batch, BatcherId, Member};
 use super::lock;
 use super::ticket::{Pending, Ticket};
 use crate::error::Error;
@@ -19,7 +19,7 @@ use crate::wire::batch::{SHARD_BYTES_MAX, SHARD_OPERATIONS_MAX};
 
 /// Shards share this number of locks.
 const STRIPES: usize = 16;
-/// The most open batches under one lock. A lane has several only if the deadlines differ.
+/// The most open batches under one lock. A batcher has several only if the deadlines differ.
 const OPEN_MAX: usize = 64;
 /// The longest time that an operation waits for others.
 const HOLD_MAX: Duration = Duration::from_millis(10);
@@ -73,7 +73,7 @@ impl Intake {
     ) -> (Pending, bool) {
         let slot = operation.key().map(|key| slot_of(key));
         let shard = slot.map(|slot| shard_of(slot, self.shards.load(Ordering::Relaxed)));
-        let lane = LaneId { shard, kind: operation.kind(writes) };
+        let batcher = BatcherId { shard, kind: operation.kind(writes) };
         let bytes = OPERATION_BYTES + operation.bytes();
         let member = Member { place: 0, slot: slot.unwrap_or(Slot(0)), bytes, drops_before: self.drops() };
         let operation = operation.stamped(None);
@@ -83,7 +83,9 @@ impl Intake {
 
         let mut gathered = lock(&self.stripes[shard.unwrap_or_default().0 as usize % STRIPES].0);
         let fits = |it: &OpenBatch| {
-            it.batch.lane == lane && it.deadline_min <= deadline && deadline - slack <= it.batch.deadline
+            it.batch.batcher == batcher
+                && it.deadline_min <= deadline
+                && deadline - slack <= it.batch.deadline
         };
         if !is_alone && let Some(at) = gathered.open.iter().position(fits) {
             let OpenBatch { batch, deadline_min, .. } = &mut gathered.open[at];
@@ -96,7 +98,7 @@ impl Intake {
             }
             gathered.seal(at);
         }
-        let mut batch = Batch::new(lane, deadline, Ticket::new(Arc::clone(&self.drops)));
+        let mut batch = Batch::new(batcher, deadline, Ticket::new(Arc::clone(&self.drops)));
         batch.push(member, operation);
         let pending = batch.ticket.pending(0);
         if gathered.is_closed {
@@ -121,13 +123,14 @@ impl Intake {
     pub(super) fn take(
         &self,
         now: Duration,
-        is_wanted: impl Fn(LaneId) -> bool,
+        is_wanted: impl Fn(BatcherId) -> bool,
     ) -> (Vec<Batch>, Option<Duration>) {
         let (mut taken, mut next) = (Vec::new(), None);
         for stripe in &self.stripes {
             let mut gathered = lock(&stripe.0);
             taken.append(&mut gathered.full);
-            let leaving = gathered.open.extract_if(.., |it| it.leaves_at <= now || is_wanted(it.batch.lane));
+            let leaving =
+                gathered.open.extract_if(.., |it| it.leaves_at <= now || is_wanted(it.batch.batcher));
             taken.extend(leaving.map(|open| open.batch));
             next = gathered.open.iter().map(|open| open.leaves_at).chain(next).min();
         }

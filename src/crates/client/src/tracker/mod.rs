@@ -1,12 +1,12 @@
 //! Tracks the calls of a Clerk as batches. It reads no clock and sends nothing, so the simulator runs it too.
 //!
 //! ```text
-//! caller ─► Intake: open batch ─► lane: queue, window ─► Policy: one call ─► Ticket ─► caller
+//! caller ─► Intake: open batch ─► batcher: queue, window ─► Policy: one call ─► Ticket ─► caller
 //!                                   ▲                       │ refused, or answered in part
 //!                                   └───────────────────────┘
 //! ```
 //!
-//! While two calls of a lane are unanswered, further operations gather. A batch is one call of the policy,
+//! While two calls of a batcher are unanswered, further operations gather. A batch is one call of the policy,
 //! with one stamp, one deadline and one answer. A lone operation leaves at once: as a batch while the
 //! Clerk has a stream, and else as its ordinary method, if it has one.
 //!
@@ -19,7 +19,7 @@
 mod batch;
 mod dropped;
 mod intake;
-mod lane;
+mod batcher;
 mod ticket;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -34,16 +34,16 @@ use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Request, S
 use crate::operation::{BoxedReply, Payload};
 use crate::policy::{Config, Extent, Policy, Purpose};
 use crate::wire::exchange::ITEM_BYTES_MAX;
-use batch::{Batch, LaneId};
+use batch::{Batch, BatcherId};
+use batcher::Batcher;
 use dropped::Dropped;
-use lane::Lane;
 use ticket::Settled;
 
 pub use crate::operation::{Operation, Reply};
 pub use intake::Intake;
 pub use ticket::Pending;
 
-/// The operations in flight from which only lanes without a call start a batch.
+/// The operations in flight from which only batchers without a call start a batch.
 const OPERATIONS_MAX: usize = 16 << 10;
 /// How long operations are single calls after a node has lacked ShardBatch. It may be finalized meanwhile.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ pub struct Tracker {
     attempt_timeout: Duration,
     /// The writes that wait for dropped ones.
     held: Vec<Batch>,
-    lanes: BTreeMap<LaneId, Lane>,
+    batchers: BTreeMap<BatcherId, Batcher>,
     calls: BTreeMap<CallId, Call>,
     /// Those of `calls`.
     operations: usize,
@@ -105,7 +105,7 @@ impl Tracker {
             has_stream: false,
             intake,
             held: Vec::new(),
-            lanes: BTreeMap::new(),
+            batchers: BTreeMap::new(),
             calls: BTreeMap::new(),
             operations: 0,
             sends: VecDeque::new(),
@@ -137,10 +137,10 @@ impl Tracker {
 
     #[must_use]
     pub fn wake_at(&self) -> Option<Duration> {
-        let of_lanes = self.lanes.values().filter_map(Lane::expires_at);
+        let of_batchers = self.batchers.values().filter_map(Batcher::expires_at);
         let of_held = self.held.iter().map(|batch| batch.deadline);
         let search = if self.held.is_empty() { None } else { self.search_at };
-        of_lanes.chain(of_held).chain(search).chain(self.intake_due).chain(self.policy.wake_at()).min()
+        of_batchers.chain(of_held).chain(search).chain(self.intake_due).chain(self.policy.wake_at()).min()
     }
 
     /// Ends the attempt of a batch that was not executed, because the node or a proxy lacks ShardBatch.
@@ -160,10 +160,10 @@ impl Tracker {
         now < self.paused_until
     }
 
-    /// The shard of an attempt, if the calls of its lane are worth a connection of their own.
+    /// The shard of an attempt, if the calls of its batcher are worth a connection of their own.
     pub(crate) fn busy_shard(&self, attempt: AttemptId) -> Option<ShardId> {
-        let id = LaneId { shard: self.policy.shard_of(attempt), kind: self.policy.kind_of(attempt)? };
-        id.shard.filter(|_| self.lanes.get(&id).is_some_and(Lane::is_busy))
+        let id = BatcherId { shard: self.policy.shard_of(attempt), kind: self.policy.kind_of(attempt)? };
+        id.shard.filter(|_| self.batchers.get(&id).is_some_and(Batcher::is_busy))
     }
 
     /// Whether the operations of an attempt could also be sent without a batch.
@@ -193,7 +193,7 @@ impl Tracker {
     pub(crate) fn abort(&mut self) {
         self.intake.close();
         for Call { batch, .. } in std::mem::take(&mut self.calls).into_values() {
-            match batch.lane.kind {
+            match batch.batcher.kind {
                 Kind::Read | Kind::ReadAnywhere => batch.fail(&Error::TryAgain { last: None }),
                 Kind::Write | Kind::WriteOnce => batch.fail(&Error::CheckOutcome { last: None }),
             }
@@ -203,12 +203,12 @@ impl Tracker {
 
     /// The unfinished batches with their operations.
     fn batches(&self) -> impl Iterator<Item = (&Batch, &Operation)> {
-        let waiting = self.held.iter().chain(self.lanes.values().flat_map(Lane::queued));
+        let waiting = self.held.iter().chain(self.batchers.values().flat_map(Batcher::queued));
         let started = self.calls.values().map(|call| (&call.batch, &*call.payload));
         started.chain(waiting.filter_map(|batch| Some((batch, batch.payload.as_ref()?))))
     }
 
-    /// Moves batches from the intake to their lanes, and ends those that have waited until their deadline.
+    /// Moves batches from the intake to their batchers, and ends those that have waited until their deadline.
     fn admit(&mut self, now: Duration) {
         if let Some(shards) = self.policy.routing().shard_count() {
             self.intake.set_shards(shards);
@@ -221,7 +221,7 @@ impl Tracker {
         let drops = self.intake.drops();
         let takes_all = drops != self.drops_seen || self.is_paused(now);
         let (taken, due) =
-            self.intake.take(now, |id| takes_all || self.lanes.get(&id).is_none_or(Lane::is_idle));
+            self.intake.take(now, |id| takes_all || self.batchers.get(&id).is_none_or(Batcher::is_idle));
         let has_later_drops = self.intake.drops() != drops;
         self.intake_due = if has_later_drops { Some(now) } else { due };
         let may_wait = drops != self.drops_seen || has_later_drops || self.dropped > 0;
@@ -229,17 +229,17 @@ impl Tracker {
         for batch in taken {
             if self.dropped >= self.calls_max {
                 batch.fail(&Error::SlowDown { last: None });
-            } else if may_wait && batch.lane.kind == Kind::Write {
+            } else if may_wait && batch.batcher.kind == Kind::Write {
                 self.held.push(batch);
             } else {
                 self.queue(batch);
             }
         }
         for batch in self.held.extract_if(.., |batch| batch.deadline <= now) {
-            self.lanes.entry(batch.lane).or_default().give_up(batch);
+            self.batchers.entry(batch.batcher).or_default().give_up(batch);
         }
-        for lane in self.lanes.values_mut() {
-            lane.expire(now);
+        for batcher in self.batchers.values_mut() {
+            batcher.expire(now);
         }
         if may_wait {
             self.release_held(now);
@@ -262,17 +262,17 @@ impl Tracker {
     }
 
     fn queue(&mut self, batch: Batch) {
-        self.lanes.entry(batch.lane).or_default().push(batch);
+        self.batchers.entry(batch.batcher).or_default().push(batch);
     }
 
     fn start_queued(&mut self, now: Duration, random: u64) {
-        let waiting = self.lanes.iter().filter_map(|(id, lane)| Some((lane.expires_at()?, *id)));
+        let waiting = self.batchers.iter().filter_map(|(id, batcher)| Some((batcher.expires_at()?, *id)));
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_unstable();
         for (_, id) in waiting {
-            while let Some(lane) = self.lanes.get_mut(&id)
-                && (self.operations < OPERATIONS_MAX || !lane.has_calls())
-                && let Some(batch) = lane.pop()
+            while let Some(batcher) = self.batchers.get_mut(&id)
+                && (self.operations < OPERATIONS_MAX || !batcher.has_calls())
+                && let Some(batch) = batcher.pop()
             {
                 self.start(now, random, batch);
             }
@@ -291,16 +291,18 @@ impl Tracker {
             return batch.fail(&Error::SlowDown { last: None });
         }
         let operation = batch.payload.take().expect("a queued batch has operations").into_sent();
-        let bytes = self.lanes.entry(batch.lane).or_default().begin(&batch);
-        let is_plain = batch.lane.shard.is_some() && !batch.is_split && !operation.is_nested();
-        let suits_stream =
-            is_plain && batch.lane.kind != Kind::WriteOnce && bytes <= ITEM_BYTES_MAX && !self.is_paused(now);
+        let bytes = self.batchers.entry(batch.batcher).or_default().begin(&batch);
+        let is_plain = batch.batcher.shard.is_some() && !batch.is_split && !operation.is_nested();
+        let suits_stream = is_plain
+            && batch.batcher.kind != Kind::WriteOnce
+            && bytes <= ITEM_BYTES_MAX
+            && !self.is_paused(now);
         // A node compares each retry of a write with its first attempt, so the form cannot change later.
         let is_wrapped = suits_stream && self.has_stream && !matches!(operation, Operation::Batch(_));
         let payload = Arc::new(if is_wrapped { Operation::Batch([operation][..].into()) } else { operation });
         let timeout = batch.deadline.saturating_sub(now);
         let spec =
-            Spec { kind: batch.lane.kind, route: payload.route(), payload: Arc::clone(&payload), timeout };
+            Spec { kind: batch.batcher.kind, route: payload.route(), payload: Arc::clone(&payload), timeout };
         let is_scan = matches!(*payload, Operation::ScanPart { .. });
         let extent = Extent { slots: batch.slots(), bytes, is_scan, suits_stream };
         let (id, is_divisible) =
@@ -328,24 +330,24 @@ impl Tracker {
             return;
         };
         self.operations -= batch.len();
-        let lane = self.lanes.entry(batch.lane).or_default();
-        lane.end(&batch, bytes, result.as_ref().err());
+        let batcher = self.batchers.entry(batch.batcher).or_default();
+        batcher.end(&batch, bytes, result.as_ref().err());
         let part = now.saturating_sub(began).div_duration_f32(self.attempt_timeout);
         match result {
             Ok(Reply::Batch(outcomes)) => {
                 let answered = outcomes.count();
-                lane.answered(bytes, outcomes.bytes.len() / answered, part);
+                batcher.answered(bytes, outcomes.bytes.len() / answered, part);
                 batch.settle((0..answered).map(|at| Settled::Encoded(Arc::clone(&outcomes), at)));
                 if answered < batch.len() {
                     // The rest is likely to have large values too.
                     batch.payload = Some(Arc::unwrap_or_clone(payload));
                     for rest in batch.divide(|at, _, _| at / answered).into_values().skip(1) {
-                        lane.push(rest);
+                        batcher.push(rest);
                     }
                 }
             }
             Ok(reply) => {
-                lane.answered(bytes, reply.value_bytes(), part);
+                batcher.answered(bytes, reply.value_bytes(), part);
                 batch.settle(std::iter::once(Settled::Whole(Box::new(Ok(reply)))));
             }
             Err(error) if is_divisible && self.may_split(&error) => {
@@ -374,7 +376,7 @@ impl Tracker {
         }
         for (shard, part) in parts {
             self.queue(Batch {
-                lane: LaneId { shard: shard.or(part.lane.shard), ..part.lane },
+                batcher: BatcherId { shard: shard.or(part.batcher.shard), ..part.batcher },
                 is_split,
                 ..part
             });

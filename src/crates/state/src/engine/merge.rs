@@ -54,7 +54,8 @@ impl Merge {
         Self { work: Work::Runs(Box::new(RunMerge::new(frozen, salt))), requested: None, is_finished: false }
     }
 
-    /// Starts to copy the values of neighbouring files into one, except those that `live_values` knows to be dead.
+    /// Starts to copy the values of neighbouring files into one, except those that `live_values` knows to be
+    /// dead.
     #[must_use]
     pub fn of_values(inputs: Vec<Rc<ValueTable>>, live_values: Option<Rc<LiveValues>>, id: TableId) -> Self {
         let work = Work::Values(Box::new(Collection::new(inputs, live_values, id)));

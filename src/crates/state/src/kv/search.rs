@@ -1,4 +1,5 @@
-//! Finds the tuples of keys in the runs, newest first: by filter and index, then in the heads or in the block.
+//! Finds the tuples of keys in the runs, newest first: by filter and index, then in the heads or in the
+//! block.
 
 use bytes::Bytes;
 

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - Each tuple of a run is a candidate at most once. So the work follows the expiring writes and their merges,
-//!   whatever the number of other keys.
+//! - Each tuple of a run is a candidate at most once. So the work follows the expiring writes and their
+//!   merges, whatever the number of other keys.
 //! - The search relies on its lists being applied. The leader starts a new one in each term.
 
 use std::cmp::Reverse;

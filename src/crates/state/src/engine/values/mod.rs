@@ -12,8 +12,8 @@
 //! Ids are local to a replica and enter no digest. They increase with every flush, so old values gather in
 //! old files.
 //!
-//! Only a full merge decides which values are dead: see [`LiveValues`]. A collection then copies the live records
-//! of some neighbouring files into one. Ids stay, so no run and no cache entry changes.
+//! Only a full merge decides which values are dead: see [`LiveValues`]. A collection then copies the live
+//! records of some neighbouring files into one. Ids stay, so no run and no cache entry changes.
 
 mod collection;
 mod live;

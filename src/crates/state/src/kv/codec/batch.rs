@@ -161,7 +161,8 @@ impl ReadOutcomes {
         out
     }
 
-    /// The outcomes of Gets that have found these tuples. `None`: a value is not in its tuple, or they are long.
+    /// The outcomes of Gets that have found these tuples. `None`: a value is not in its tuple, or they are
+    /// long.
     pub(in crate::kv) fn of_tuples(tuples: &[Option<Tuple<'_>>]) -> Option<Self> {
         let mut length = Length(0);
         put_tuples(tuples, &mut length).filter(|()| length.0 <= tuples.len() * COPIED_BYTES_MAX)?;

@@ -16,13 +16,13 @@ const WINDOW_BYTES_MAX: usize = 16 << 20;
 const OPERATIONS_MAX: usize = 2048;
 /// The calls in flight from which operations gather.
 const CALLS_MIN: usize = 2;
-/// The operations in flight from which a lane is busy. Fewer are cheaper if they share system calls.
+/// The operations in flight from which a batcher is busy. Fewer are cheaper if they share system calls.
 const BUSY_OPERATIONS_MIN: usize = 32;
 /// A node stops a batch at about this size of its answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
-pub(super) struct Lane {
+pub(super) struct Batcher {
     /// In the order of their deadlines.
     queue: VecDeque<Batch>,
     calls: usize,
@@ -36,7 +36,7 @@ pub(super) struct Lane {
     last: Option<FailedAttempt>,
 }
 
-impl Lane {
+impl Batcher {
     /// Whether a batch should leave without waiting for more operations.
     pub(super) fn is_idle(&self) -> bool {
         self.calls < CALLS_MIN && self.queue.is_empty()

@@ -1,14 +1,14 @@
 """Queues of calls, and the rules for their batches, retries and deadlines.
 
-A shard has one lane for each mode. A lane has one task, one timer and at most one batch in flight. Further
-calls gather meanwhile.
+A shard has one batcher for each mode. A batcher has one task, one timer and at most one batch in flight.
+Further calls gather meanwhile.
 
 Invariants:
 - A batch of writes that may have been executed keeps its bytes and its request id. Each of its calls ends
   with its answer or with `OutcomeUnknownError`.
 - Any other failed batch returns to the front of the queue. A refused one is halved until its cause is alone.
 - Nothing is awaited between taking calls and marking them as sent, so a call that has ended is not sent.
-- A lane with an offer has no calls and no task. It withdraws the offer before it does anything else.
+- A batcher with an offer has no calls and no task. It withdraws the offer before it does anything else.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ TRANSFERS_MAX = 4
 # For each of these sizes, an attempt gets one more attempt timeout.
 TRANSFER_BYTES = 512 << 10
 LARGE_ANSWER_BYTES = TRANSFER_BYTES // 2
-# How long after the timeout of its attempt a lane still waits for the report of a caller.
+# How long after the timeout of its attempt a batcher still waits for the report of a caller.
 REPORT_DELAY = 0.25
 # The refusals that one operation can cause for its whole batch.
 OPERATION_ERRORS = (
@@ -60,7 +60,7 @@ NO_ANSWER = AttemptError("no node has answered in time")
 
 @dataclass
 class Budget:
-    """The limits that the lanes of a Clerk share."""
+    """The limits that the batchers of a Clerk share."""
 
     free_bytes: int
     transfers: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(TRANSFERS_MAX))
@@ -68,7 +68,7 @@ class Budget:
 
 @dataclass
 class Adopted:
-    """The attempt of a caller, after its lane has withdrawn the offer."""
+    """The attempt of a caller, after its batcher has withdrawn the offer."""
 
     call: Call[Any]
     connection: Connection
@@ -90,7 +90,7 @@ def fail(calls: Iterable[Call[Any]], error: type[errors.Error], message: str) ->
             call.future.set_exception(error(message))
 
 
-class Lane(ABC):
+class Batcher(ABC):
     """Repeats `_attempt` while it has calls, and ends each call by its deadline."""
 
     def __init__(self, cluster: Cluster, budget: Budget, shard: int | None) -> None:
@@ -111,13 +111,13 @@ class Lane(ABC):
 
     @abstractmethod
     async def _attempt(self) -> None:
-        """An `AttemptError` that is not transient ends all calls of the lane."""
+        """An `AttemptError` that is not transient ends all calls of the batcher."""
 
     def withdraw_offer(self) -> None:
-        """Only a `ShardLane` makes offers."""
+        """Only a `ShardBatcher` makes offers."""
 
     def _make_offer(self) -> None:
-        """Runs when the lane becomes idle after a successful attempt."""
+        """Runs when the batcher becomes idle after a successful attempt."""
 
     def add(self, call: Call[Any]) -> None:
         if self.task is None:
@@ -144,7 +144,7 @@ class Lane(ABC):
                 self._start()
 
     def stop(self, cause: str) -> list[Call[Any]]:
-        """Ends the lane for good. Returns the calls that have no effect so far, in order."""
+        """Ends the batcher for good. Returns the calls that have no effect so far, in order."""
         self.withdraw_offer()
         if self.task:
             self.task.cancel()
@@ -239,7 +239,7 @@ class Lane(ABC):
         self._queue = waiting
 
 
-class TableLane(Lane):
+class TableBatcher(Batcher):
     """The calls that wait for the routing table."""
 
     def __init__(self, cluster: Cluster, budget: Budget, route: Callable[[list[Call[Any]]], None]) -> None:
@@ -251,7 +251,7 @@ class TableLane(Lane):
         self._route(self._release(""))
 
 
-class ShardLane(Lane):
+class ShardBatcher(Batcher):
     """The calls of one shard and one mode."""
 
     def __init__(self, cluster: Cluster, budget: Budget, shard: int, mode: Mode, makes_offers: bool) -> None:
@@ -285,7 +285,7 @@ class ShardLane(Lane):
             turn=Turn(*session.progress()) if session else Turn(0, 0.0, 0.0),
             session=session.id if session else None,
             idle_time_max=self._cluster.options.session_ttl / 2 if session else math.inf,
-            # Only the lane's own attempts dial the leader.
+            # Only the batcher's own attempts dial the leader.
             expires_at=math.inf if connection.node_id == node_id else monotonic() + REFRESH_PAUSE,
             node_id=node_id,
             answer_bytes_max=SMALL_ANSWER_BYTES_MAX if session else LARGE_ANSWER_BYTES,
@@ -325,7 +325,7 @@ class ShardLane(Lane):
         if isinstance(report, pb.ShardBatchResponse):
             self._on_answer(adopted.connection, report, call.sent_at)
         elif report is None or (self._cluster.options.user is not None and report.error in ACCESS_ERRORS):
-            # The lane's own attempt logs in if necessary.
+            # The batcher's own attempt logs in if necessary.
             self._put_back()
         else:
             if report.address:
