@@ -138,7 +138,7 @@ impl CopyRules<'_> {
             Some(unlisted(Lack::Incomplete))
         } else if is_voter {
             None
-        } else if copy.is_lane_damaged && holder.arrives_in.is_none() {
+        } else if copy.is_lane_damaged && holder.arrival.is_none() {
             Some(Lack::Damaged)
         } else {
             Some(Lack::Incomplete)

@@ -94,7 +94,7 @@ fn even_out(catalog: &Catalog, placement: &mut Placement) -> Model {
     let mut model = Model::new(catalog, placement, &Announcements::new(), Planted::NONE);
     model.even_out(usize::MAX);
     for (at, (row, holders)) in placement.rows.iter_mut().zip(&model.rows).enumerate() {
-        let holder = |node: usize| Holder { node: model.nodes[node].id, since: 0, arrives_in: None };
+        let holder = |node: usize| Holder { node: model.nodes[node].id, since: 0, arrival: None };
         row.wanted = holders.iter().map(holder).collect();
         row.wanted.rotate_left(at % holders.len() as usize);
     }

@@ -11,7 +11,7 @@ use super::healing::Overdue;
 use super::leaders;
 use super::model::{Model, Move};
 use super::plan::schedule;
-use super::rows::{Holder, Placement, Row};
+use super::rows::{Arrival, Holder, Placement, Row};
 use crate::members::catalog::Catalog;
 
 /// The balancing moves that one step considers: several for each member.
@@ -108,13 +108,13 @@ impl Placement {
         row.revision = catalog.revision + 1;
         for node in step.to.iter().copied() {
             let binding = catalog.member(node).and_then(|member| member.binding);
-            let (since, directory) = match row.holder(node) {
+            let (since, arrival) = match row.holder(node) {
                 // A leaving holder keeps its replica. The move does not excuse a vote that it has lost.
-                Some(leaving) => (leaving.since, leaving.arrives_in),
-                None => (row.revision, binding.map(|it| PeerDirectory::from(it).directory.0)),
+                Some(leaving) => (leaving.since, leaving.arrival),
+                None => (row.revision, binding.map(|it| Arrival::In(PeerDirectory::from(it).directory))),
             };
             row.leaving.retain(|holder| holder.node != node);
-            row.wanted.push(Holder { node, since, arrives_in: directory.or(Some(0)) });
+            row.wanted.push(Holder { node, since, arrival: Some(arrival.unwrap_or(Arrival::Unbound)) });
         }
         row.dismiss(|holder| step.from.contains(&holder.node));
     }
@@ -135,7 +135,7 @@ impl Row {
         self.revision = revision;
         self.leaving.clear();
         for holder in &mut self.wanted {
-            holder.arrives_in = None;
+            holder.arrival = None;
         }
     }
 
@@ -148,15 +148,15 @@ impl Row {
         let mut kept: Vec<_> = self.arriving().collect();
         for _ in 0..kept.len() {
             let may_vote = |it: &Holder| catalog.member(it.node).is_some_and(|it| it.state.may_vote());
-            let with_copy = self.leaving.iter().rposition(|it| may_vote(it) && it.arrives_in.is_none());
+            let with_copy = self.leaving.iter().rposition(|it| may_vote(it) && it.arrival.is_none());
             if let Some(at) = with_copy.or_else(|| self.leaving.iter().rposition(may_vote)) {
-                self.wanted.push(Holder { arrives_in: None, ..self.leaving.remove(at) });
+                self.wanted.push(Holder { arrival: None, ..self.leaving.remove(at) });
             }
         }
         let lacking = HOLDERS_MIN.saturating_sub(self.wanted.len() - kept.len());
         kept.sort_by_key(|node| has_failed(*node));
         kept.truncate(lacking.min(kept.len() - 1));
-        self.dismiss(|holder| holder.arrives_in.is_some() && !kept.contains(&holder.node));
+        self.dismiss(|holder| holder.arrival.is_some() && !kept.contains(&holder.node));
     }
 
     /// Makes wanted holders leave.

@@ -80,9 +80,33 @@ pub struct Holder {
     /// The revision of the catalog that listed it. 0: it has held the shard since before placement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub since: u64,
-    /// Until the move that brings it has ended: the data directory that the member had at its beginning.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) arrives_in: Option<u64>,
+    /// Until the move that brings it has ended.
+    #[serde(rename = "arrives_in", default, skip_serializing_if = "is_default")]
+    pub(super) arrival: Option<Arrival>,
+}
+
+/// The data directory that a member had at the beginning of a move. It is stored as its id, or 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub(super) enum Arrival {
+    /// The member had not started.
+    Unbound,
+    In(DirectoryId),
+}
+
+impl From<u64> for Arrival {
+    fn from(id: u64) -> Self {
+        if id == 0 { Self::Unbound } else { Self::In(DirectoryId(id)) }
+    }
+}
+
+impl From<Arrival> for u64 {
+    fn from(arrival: Arrival) -> Self {
+        match arrival {
+            Arrival::Unbound => 0,
+            Arrival::In(directory) => directory.0,
+        }
+    }
 }
 
 impl Replicas {
@@ -133,14 +157,14 @@ impl Row {
 
     /// The members to which a move is bringing the replica.
     pub fn arriving(&self) -> impl Iterator<Item = NodeId> + Clone {
-        self.wanted.iter().filter(|holder| holder.arrives_in.is_some()).map(|holder| holder.node)
+        self.wanted.iter().filter(|holder| holder.arrival.is_some()).map(|holder| holder.node)
     }
 
     /// Whether a move, also a cancelled one, is bringing the replica to this directory of a node. A later
     /// directory does not count, because the group may have relied on the vote of the lost one.
     #[must_use]
     pub fn arrives_at(&self, node: NodeId, directory: DirectoryId) -> bool {
-        self.listed().any(|holder| holder.node == node && holder.arrives_in == Some(directory.0))
+        self.listed().any(|holder| holder.node == node && holder.arrival == Some(Arrival::In(directory)))
     }
 
     /// Whether a stored row waits for its group to settle.
@@ -300,7 +324,7 @@ impl Catalog {
             return Cow::Borrowed(self.placed_row(group).unwrap_or(placement.shared()));
         }
         let holders = |nodes: Vec<NodeId>| -> Vec<Holder> {
-            nodes.into_iter().map(|node| Holder { node, since: 0, arrives_in: None }).collect()
+            nodes.into_iter().map(|node| Holder { node, since: 0, arrival: None }).collect()
         };
         let Target { revision, mut voters, learners } = self.target();
         let preferred = group.0 as usize % voters.len();

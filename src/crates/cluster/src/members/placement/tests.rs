@@ -268,7 +268,7 @@ fn a_cancelled_rescue_keeps_three_holders() {
     for failed in [&[4][..], &[1], &[1, 4]] {
         let mut cluster = Cluster::placed("    ", 1);
         let mut placement = cluster.catalog.placement().expect("it is placed").clone();
-        let holder = |node| Holder { node: NodeId(node), since: 0, arrives_in: None };
+        let holder = |node| Holder { node: NodeId(node), since: 0, arrival: None };
         placement.rows.shards[0].wanted = [1, 2, 3].map(holder).into();
         // The second move takes back the source of the first.
         for (from, to) in [(1, 4), (3, 1)] {

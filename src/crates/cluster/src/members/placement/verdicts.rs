@@ -110,7 +110,7 @@ impl<'a> Verdicts<'a> {
 
     /// The wanted holders that should vote and do not count. An arriving one owes no vote yet.
     pub fn lost_votes(&self, group: ShardId, row: &Row) -> impl Iterator<Item = (NodeId, Verdict)> {
-        let settled = row.wanted.iter().filter(|it| it.arrives_in.is_none());
+        let settled = row.wanted.iter().filter(|it| it.arrival.is_none());
         settled.filter_map(move |it| Some((it.node, self.of(group, it.node)?)))
     }
 
@@ -128,13 +128,13 @@ impl<'a> Verdicts<'a> {
             true => self.has_arrived(group, row, node),
             false => self.of(group, node).is_none(),
         };
-        row.listed().filter(move |it| counts(it.node, it.arrives_in.is_some())).map(|it| it.node)
+        row.listed().filter(move |it| counts(it.node, it.arrival.is_some())).map(|it| it.node)
     }
 
     /// Whether fewer holders count than a shard should have. A leaving one counts until it is replaced.
     #[must_use]
     pub fn is_degraded(&self, shard: ShardId, row: &Row) -> bool {
-        let earlier = row.listed().filter(|it| it.arrives_in.is_none()).count();
+        let earlier = row.listed().filter(|it| it.arrival.is_none()).count();
         self.counted(shard, row).count() < row.wanted.len().min(earlier)
     }
 
