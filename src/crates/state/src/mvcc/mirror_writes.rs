@@ -110,6 +110,19 @@ pub(super) struct MirrorWrites {
     pub(super) digest_before: Option<u64>,
 }
 
+fn has_future_revision(step: &Step, store: &Store) -> bool {
+    if store.planted.is(PlantedBug::MirrorRevisionSkipped) && matches!(step, Step::Replay { .. }) {
+        return false;
+    }
+    let revision = store.ledger.revision;
+    match step {
+        Step::Load(keys) => keys.iter().any(|kv| kv.mod_revision > revision),
+        Step::Replay { changes, .. } => changes.first().is_some_and(|it| it.mod_revision > revision.next()),
+        Step::Promote { skipped } => revision.0.saturating_add(*skipped) > ADVANCE_REVISION_MAX,
+        _ => false,
+    }
+}
+
 impl MirrorWrites {
     /// Makes the checks that need no keys.
     pub(super) fn begin(command: &MirrorCommand, store: &Store) -> Result<Self, Refusal> {
@@ -120,19 +133,7 @@ impl MirrorWrites {
         if ledger.leases.iter().len() + command.leases().iter().filter(is_new).count() > LEASES_MAX {
             return Err(Refusal::TooMany);
         }
-        let mut is_too_high = match &command.step {
-            Step::Load(keys) => keys.iter().any(|kv| kv.mod_revision > ledger.revision),
-            Step::Replay { changes, .. } => {
-                changes.first().is_some_and(|first| first.mod_revision > ledger.revision.next())
-            }
-            Step::Promote { skipped } => ledger.revision.0.saturating_add(*skipped) > ADVANCE_REVISION_MAX,
-            _ => false,
-        };
-        let is_replay = matches!(command.step, Step::Replay { .. });
-        if store.planted.is(PlantedBug::MirrorRevisionSkipped) && is_replay {
-            is_too_high = false;
-        }
-        if is_too_high {
+        if has_future_revision(&command.step, store) {
             return Err(Refusal::FutureRevision);
         }
         let (looked_up, planned, writes, digest_before) = Default::default();
