@@ -14,9 +14,9 @@ use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage, Step};
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep};
 
+use super::alarm_fence::AlarmFence;
 use super::events::Events;
 use super::fault::MirrorFault;
-use super::fence::SourceFence;
 use super::pair::{Pair, check_order};
 use super::source::Protection;
 use crate::shared::print::log;
@@ -191,7 +191,7 @@ impl<'a> Follower<'a> {
 
     /// An alarm may arrive after its `unfence`. The stage `fencing` then makes `status` and an alert show it.
     async fn show_late_fence(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
-        if SourceFence::new(self.pair, "").has_alarm().await? {
+        if self.pair.source.remote.is_none() && AlarmFence::new(self.pair).has_alarm().await? {
             // This is refused if the alarm belongs to a fence that has begun since the status.
             self.pair.target.session(&status.mirror).send(Step::Fence).await?;
             warn(

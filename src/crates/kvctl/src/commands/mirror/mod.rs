@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `context`, `remote`, `source`, `pair`, `ports` | the connections to both sides, and their calls |
 //! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
-//! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
+//! | `switch`, `fence`, `alarm_fence`, `promote` | `fence` and `unfence`; the fences; the promotion |
 //! | `status`, `verify`, `lag` | the commands that only read; whether `run` is alive |
 //! | `waiters` | the clients of locks that a switch may cancel |
 //! | `members`, `recorded` | finds the source's addresses; their text in the mirror's record |
@@ -13,6 +13,7 @@
 //! kvctl is the only client of the source, so no node holds its credentials. The decisions that the
 //! simulator checks are in [`distribkv_archive::mirroring`].
 
+mod alarm_fence;
 pub mod args;
 mod context;
 mod events;

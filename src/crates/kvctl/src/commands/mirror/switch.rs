@@ -47,7 +47,9 @@ pub async fn fence(
     if !is_confirmed {
         confirm(&format!("the source {:x} will refuse all writes", pair.source.id), "yes", "yes")?;
     }
-    fence.prefetch_ttls().await?;
+    if let SourceFence::Etcd(fence) = &mut fence {
+        fence.prefetch_ttls().await?;
+    }
     if pair.source.protection().await?.is_none() && before.mirror.stage == Stage::Following {
         pair.copy_users(before.mirror.epoch, None, None).await?;
     }
@@ -122,7 +124,10 @@ async fn warn_of_effects(
              after the switch. `kvctl user passwd root` sets it",
         );
     }
-    if is_protected && fence.exposes_users().await? {
+    if is_protected
+        && let SourceFence::Etcd(fence) = fence
+        && fence.exposes_users().await?
+    {
         note("warning: while it is fenced, etcd before 3.6 may let any client change its users and roles");
     }
     Ok(())
