@@ -152,9 +152,21 @@ impl Cluster {
 
     /// The pairs of wanted holders that share a zone.
     fn pairs(&self, row: &Row) -> usize {
-        let zones: Vec<_> =
-            row.wanted.iter().map(|it| self.zone(it.node)).filter(|it| !it.is_empty()).collect();
+        self.pairs_among(row.wanted.iter().map(|it| it.node))
+    }
+
+    fn pairs_among(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
+        let zones: Vec<_> = nodes.map(|it| self.zone(it)).filter(|it| !it.is_empty()).collect();
         (0..zones.len()).map(|at| zones[..at].iter().filter(|zone| **zone == zones[at]).count()).sum()
+    }
+
+    /// The fewest pairs in one zone among so many members. Unlike the planner, it tries every choice.
+    fn fewest_pairs(&self, replicas: usize) -> usize {
+        let members = &self.catalog.members;
+        let choices = (0_u32..1 << members.len()).filter(|bits| bits.count_ones() as usize == replicas);
+        let nodes = |bits: u32| (0..members.len()).filter(move |at| bits >> at & 1 == 1);
+        let pairs = choices.map(|bits| self.pairs_among(nodes(bits).map(|at| members[at].id)));
+        pairs.min().expect("there are enough members")
     }
 
     /// The fewest and the most shards of a member that pass a test.
@@ -394,10 +406,10 @@ proptest! {
         let (catalog, plan) = (&cluster.catalog, cluster.plan());
         prop_assert_eq!(&Catalog::decode(&catalog.encode()).expect("it is valid"), catalog);
         prop_assert_eq!((plan.moves, catalog.members.len()), (Vec::new(), catalog.full_members().count()));
-        let best = model::Model::new(catalog, &plan.outcome, &BTreeMap::new(), Planted::NONE).fewest_pairs();
         let replicas = plan.outcome.replicas.count().unwrap_or(catalog.members.len());
+        let best = cluster.fewest_pairs(replicas);
         for row in cluster.rows() {
-            prop_assert_eq!((row.listed().count(), cluster.pairs(row)), (replicas, best as usize));
+            prop_assert_eq!((row.listed().count(), cluster.pairs(row)), (replicas, best));
         }
         let (fewest, most) = cluster.replicas();
         prop_assert!(zones != " " || most <= fewest + 1);
