@@ -330,3 +330,34 @@ fn forget_oldest<T>(known: &mut BTreeMap<Index, T>) {
         known.pop_first();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use distribkv_raft::{Body, Envelope, Stamp};
+
+    use super::*;
+
+    #[test]
+    fn the_last_stamp_of_a_deleted_replica_needs_no_report() {
+        let stamp = Stamp { term: Term(2), version: 1 };
+        let message = Message {
+            from: NodeId(2),
+            to: NodeId(1),
+            term: stamp.term,
+            voice: QuorumStatus::Whole,
+            envelope: Envelope { stamp, ..Envelope::default() },
+            body: Body::PreVote { last_index: Index(0), last_term: Term(0) },
+        };
+        assert_eq!(
+            MemberChecks::default().check_message(&message),
+            Err("a stamp is sent before it is durable")
+        );
+
+        let marks = Marks::default();
+        let mut observer = Observer::new(true, marks.clone());
+        let reports = vec![(NodeId(2), CoreStatus::default())];
+        observer.record_message(ShardId(0), &message, || reports.clone());
+        assert!(observer.check(&reports).is_ok());
+        assert_eq!(marks.count(Mark::StampOutlivedReplica), 1);
+    }
+}
