@@ -111,6 +111,7 @@ impl<E: Env> PolicyPoller<E> {
                 && self.confirm(&confirmed, &current).await
             {
                 recorded_id = id;
+                tracing::info!("the system group has recorded this node's replica");
             }
             let revisions = Some((current.written_at, self.runner.members().revision));
             let leads = self.runner.known(system_group(self.store.identity().shards)).leader

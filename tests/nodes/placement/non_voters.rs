@@ -77,21 +77,31 @@ async fn a_non_voter_serves_the_etcd_api_and_is_ready_with_its_votes_after_a_wip
     }
     cluster.kvctl_at(id, "snapshot").await.assert_prints(&["ok"]);
 
-    // No call shows when the new replica has recorded its id in the system group.
-    let shard = holders.iter().position(|nodes| nodes.contains(&id)).expect("it holds three quarters");
-    let line = format!("get --stale {}", key_of(shard as u32, "k"));
-    cluster.kvctl_flags = "--timeout 5s".into();
-    let mut pause = Duration::ZERO;
-    wait_until("it serves alone after a restart", async || {
-        cluster.start_all().await;
-        cluster.wait_until_ready(id).await;
-        tokio::time::sleep(pause).await;
-        pause += Duration::from_secs(1);
-        cluster.running().into_iter().for_each(|id| cluster.kill(id));
-        cluster.start(id);
-        observe(cluster.kvctl_at(id, &line).await, |it| it.output.contains("no such key"))
+    cluster.node(id).process().wait_for_line("has recorded this node's replica").await;
+    let mut committed = 0;
+    for voter in voters {
+        committed = committed.max(system_replica(&cluster, voter).await.0.commit_index);
+    }
+    wait_until("its disk has that record", async || {
+        observe(system_replica(&cluster, id).await, |(it, is_idle)| it.applied_index >= committed && *is_idle)
     })
     .await;
+
+    // It serves alone after a restart.
+    cluster.running().into_iter().for_each(|id| cluster.kill(id));
+    cluster.start(id);
+    let shard = holders.iter().position(|nodes| nodes.contains(&id)).expect("it holds three quarters");
+    let exit = cluster.kvctl_at(id, &format!("get --stale {}", key_of(shard as u32, "k"))).await;
+    assert!(exit.output.contains("no such key"), "{}", exit.output);
+}
+
+/// A node's replica of the system group, and whether all writes of that node are durable.
+async fn system_replica(cluster: &Cluster, id: u32) -> (v1::ReplicaStatus, bool) {
+    let groups = cluster.node(id).cluster().groups(v1::GroupsRequest {}).await.expect("the groups");
+    let system = groups.into_inner().groups.into_iter().find(|it| it.name == "system");
+    let status = cluster.node(id).cluster().status(v1::StatusRequest {}).await.expect("a status");
+    let is_idle = status.get_ref().lanes.iter().all(|lane| lane.oldest_pending_us == 0);
+    (system.and_then(|it| it.replica).expect("every member has one"), is_idle)
 }
 
 #[tokio::test]
