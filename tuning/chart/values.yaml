@@ -24,7 +24,7 @@ anchorResources:
 # The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
 initialClusterState: ""
 
-# balanced, low-latency, throughput or dev
+# balanced, low-latency, throughput, dev or lease-reads. A rolling update cannot switch to or from lease-reads.
 profile: balanced
 # auto uses epoll if the seccomp profile denies io_uring. With io_uring, the node exits instead.
 io: auto

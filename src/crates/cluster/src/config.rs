@@ -78,14 +78,22 @@ pub const PROFILE_THROUGHPUT: &str = include_str!("../tuning/throughput.toml");
 /// The profile for development machines: small files, no pinned executors.
 pub const PROFILE_DEV: &str = include_str!("../tuning/dev.toml");
 
-/// The names of the built-in profiles.
-pub const PROFILE_NAMES: [&str; 4] = ["balanced", "low-latency", "throughput", "dev"];
+/// The first four of [`PROFILES`]. Its type is released.
+pub const PROFILE_NAMES: [&str; 4] = [PROFILES[0].0, PROFILES[1].0, PROFILES[2].0, PROFILES[3].0];
+
+/// The name and the text of each built-in profile.
+pub const PROFILES: [(&str, &str); 5] = [
+    ("balanced", PROFILE_BALANCED),
+    ("low-latency", PROFILE_LOW_LATENCY),
+    ("throughput", PROFILE_THROUGHPUT),
+    ("dev", PROFILE_DEV),
+    ("lease-reads", include_str!("../tuning/lease-reads.toml")),
+];
 
 /// The text of a built-in profile.
 #[must_use]
 pub fn built_in_profile(name: &str) -> Option<&'static str> {
-    let texts = [PROFILE_BALANCED, PROFILE_LOW_LATENCY, PROFILE_THROUGHPUT, PROFILE_DEV];
-    PROFILE_NAMES.iter().position(|known| *known == name).map(|at| texts[at])
+    PROFILES.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }
 
 /// The most voters of a group, and so the most founders of a cluster without placement.

@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use distribkv_base::input::{duration, path, text};
-use distribkv_cluster::config::{PROFILE_NAMES, Settings, built_in_profile};
+use distribkv_cluster::config::{PROFILES, Settings, built_in_profile};
 
 use super::etcd_file;
 use super::given::{Given, Source};
@@ -60,7 +60,8 @@ impl Sources {
             self.add_toml(Source::Profile, name, text.into())?;
             self.files.clear();
         } else {
-            let failed = |error| format!("{name}: {error}; use {} or a file", PROFILE_NAMES.join(", "));
+            let names = PROFILES.map(|(name, _)| name).join(", ");
+            let failed = |error| format!("{name}: {error}; use {names} or a file");
             let text = read(&profile).map_err(failed)?;
             self.add_toml(Source::Profile, name, text)?;
         }

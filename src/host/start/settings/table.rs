@@ -129,8 +129,8 @@ const NODE: &[Row] = &[
         brackets: [::1]:10001").sets("cluster.peers"),
     shared("data-dir", PATH, "Data directory [default: ./data/node-ID]").sets("node.data_dir").protects(Yes),
     flag("config", Text("FILE"), "Settings file in TOML: see tuning/settings.md. Flags override it"),
-    flag("profile", Text("NAME|FILE"), "Set of defaults: balanced, low-latency, throughput, dev, or a \
-        settings file [default: balanced]"),
+    flag("profile", Text("NAME|FILE"), "Set of defaults: balanced, low-latency, throughput, dev, \
+        lease-reads, or a settings file [default: balanced]"),
     flag("cluster-name", TEXT, "Name that distinguishes this cluster from others").sets("cluster.name"),
     flag("shards", N, "Number of shards (Raft groups), fixed when the cluster is created")
         .sets("cluster.shards"),

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
-use distribkv_cluster::config::{PROFILE_NAMES, built_in_profile};
+use distribkv_cluster::config::PROFILES;
 use distribkv_edge::scope::port::Role;
 
 use super::*;
@@ -97,7 +97,7 @@ fn a_variable_removes_no_protection_of_a_toml_file_and_a_default_none_of_a_varia
 fn the_example_configuration_overrides_no_setting_of_a_profile() {
     let table = |text: &str| text.parse::<toml::Table>().expect("a valid file");
     let file = table(include_str!("../../../../tuning/three-nodes.toml"));
-    for profile in PROFILE_NAMES.map(|name| table(built_in_profile(name).expect("a built-in profile"))) {
+    for profile in PROFILES.map(|(_, text)| table(text)) {
         for (name, section) in &file {
             let is_in_profile = |key: &&String| profile.get(name).is_some_and(|keys| keys.get(key).is_some());
             assert_eq!(section.as_table().expect("a section").keys().find(is_in_profile), None);

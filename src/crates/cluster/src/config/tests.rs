@@ -147,7 +147,7 @@ fn cores_are_parsed() {
 
 #[test]
 fn the_profiles_are_valid_and_the_balanced_one_equals_the_defaults() {
-    for name in PROFILE_NAMES {
+    for (name, _) in PROFILES {
         let mut settings = read(built_in_profile(name).expect("it is built in")).expect("it is valid");
         settings.cluster.peers = vec!["localhost:1".into()];
         settings.node.id = 1;
@@ -155,6 +155,13 @@ fn the_profiles_are_valid_and_the_balanced_one_equals_the_defaults() {
     }
     assert_eq!(built_in_profile("balance"), None);
     assert_eq!(read(PROFILE_BALANCED), Ok(Settings::default()));
+}
+
+#[test]
+fn only_the_profile_for_lease_reads_relies_on_clocks() {
+    for (name, text) in PROFILES {
+        assert_eq!(read(text).expect("it is valid").cluster.lease_reads, name == "lease-reads", "{name}");
+    }
 }
 
 #[test]
