@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::memory::MemoryPlan;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_cluster::admission::{Invitation, RecordedStarts};
 use distribkv_cluster::config::{self, Settings};
@@ -100,7 +101,7 @@ impl NodeConfig {
         let of = |max| Permits::new(u32::try_from(max).expect("validated to be few"), cores);
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
-        let budget = MemoryBudget::of_node(settings.memory_bytes(cgroup::memory_bytes), cores);
+        let budget = MemoryBudget::new(memory_plan(&settings), cores);
         Self {
             settings,
             cores,
@@ -418,7 +419,7 @@ fn runner_config(
     layout: Layout,
     members: Catalog,
 ) -> Config {
-    let NodeConfig { settings, permits, planted, .. } = node;
+    let NodeConfig { settings, permits, planted, budget, .. } = node;
     let cluster = &settings.cluster;
     Config {
         place,
@@ -435,7 +436,7 @@ fn runner_config(
         },
         read_mode: if cluster.lease_reads { raft::ReadMode::Lease } else { raft::ReadMode::ReadIndex },
         kv: kv::Limits::DEFAULT,
-        snapshots: busy_snapshots(settings),
+        snapshots: busy_snapshots(&settings.node, &budget.plan),
         permits: permits.clone(),
         disk_reserve_bytes: settings.node.disk_reserve_bytes,
         auto_compaction: match settings.node.retention().expect("the settings are validated") {
@@ -451,14 +452,17 @@ fn runner_config(
     }
 }
 
+pub(super) fn memory_plan(settings: &Settings) -> MemoryPlan {
+    MemoryPlan::new(settings.memory_bytes(cgroup::memory_bytes), settings.node.heap_ready_bytes)
+}
+
 /// Lets busy shards flush less often, as far as the node's memory permits. Up to 512 MiB, nothing changes.
 /// Settings that ask for earlier flushes, or for another size of memtables, are obeyed.
-fn busy_snapshots(settings: &Settings) -> Snapshots {
-    let (node, defaults) = (&settings.node, config::Node::default());
+fn busy_snapshots(node: &config::Node, plan: &MemoryPlan) -> Snapshots {
+    let defaults = config::Node::default();
     let mut snapshots = snapshots(node);
     if node.snapshot_bytes_min >= defaults.snapshot_bytes_min {
-        let memory = usize::try_from(settings.memory_bytes(cgroup::memory_bytes)).unwrap_or(usize::MAX);
-        snapshots.busy_bytes = memory / 128;
+        snapshots.busy_bytes = plan.busy_memtable;
         if node.snapshot_bytes_max == defaults.snapshot_bytes_max {
             snapshots.memtable_factor = (snapshots.busy_bytes * 4 / snapshots.changes_bytes_max).clamp(1, 4);
         }

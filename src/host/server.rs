@@ -30,7 +30,6 @@ use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_
 
 use distribkv_cluster::admission::PeerSettings;
 use distribkv_cluster::members::Start;
-use distribkv_env::os::cgroup;
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
@@ -172,7 +171,7 @@ pub fn run_on(
     if node.first_root_password.is_some() {
         access.expect_root();
     }
-    let memory = ClientMemory::of_node(node.settings.memory_bytes(cgroup::memory_bytes), placements.len());
+    let memory = ClientMemory::of_node(&node.budget.plan, placements.len());
     let shared = Arc::new(Shared {
         node: Arc::new(node),
         options,

@@ -1,5 +1,6 @@
 //! The memory that a node may need with its settings.
 
+use distribkv_base::memory::{self, MemoryPlan};
 use distribkv_cluster::config::Settings;
 use distribkv_cluster::place::FULL_SHARES;
 
@@ -7,10 +8,8 @@ use distribkv_cluster::place::FULL_SHARES;
 const PROCESS_BYTES: u64 = 32 << 20;
 /// The recent entries that each shard caches.
 const RECENT_BYTES: u64 = 8 << 20;
-/// The least cache of a core.
-pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
-/// Read batches and appends in flight, per core.
-const IN_FLIGHT_BYTES: u64 = 32 << 20;
+pub(super) const CACHE_BYTES_MIN: u64 = memory::CACHE_BYTES_MIN as u64;
+const IN_FLIGHT_BYTES: u64 = memory::IN_FLIGHT_BYTES_MIN as u64;
 
 /// The number of a node's replicas: its hashed shards, the etcd keyspace and the system group.
 pub(super) fn replicas(settings: &Settings) -> u64 {
@@ -54,13 +53,14 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
 pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
     let node = &settings.node;
     let lanes = cores_with_lanes(settings, cores);
+    let plan = MemoryPlan::new(memory_bytes, node.heap_ready_bytes);
     let shares = lanes.min(FULL_SHARES.into());
     // The cores flush at half of this sum, and refuse writes when they reach it.
-    let changes = 2 * (memory_bytes / 8).max(node.snapshot_bytes_max * shares);
+    let changes = 2 * (plan.memtables as u64).max(node.snapshot_bytes_max * shares);
     let frozen = changes / lanes * node.snapshots_at_once_max.min(lanes);
-    let recent = (memory_bytes / 16).max(RECENT_BYTES * shares);
+    let recent = (plan.recent_entries as u64).max(RECENT_BYTES * shares);
     let caches = node.block_cache_bytes.saturating_mul(lanes).max(CACHE_BYTES_MIN * shares);
-    let in_flight = (memory_bytes / 8).max(IN_FLIGHT_BYTES * cores);
+    let in_flight = (plan.in_flight as u64).max(IN_FLIGHT_BYTES * cores);
     let sum = caches.saturating_add(PROCESS_BYTES + changes + frozen + recent + in_flight);
     sum.min(memory_bytes_max(settings, cores))
 }

@@ -11,6 +11,7 @@ use crate::{check, lines_found, read, root};
 const PURE: &[&str] = &[
     "src/crates/base/src/http2/",
     "src/crates/base/src/ids.rs",
+    "src/crates/base/src/memory.rs",
     "src/crates/base/src/planted.rs",
     "src/crates/base/src/slot.rs",
     "src/crates/cluster/src/hint.rs",

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
+use distribkv_base::memory::MemoryPlan;
 use distribkv_cluster::config::Settings;
 use distribkv_edge::limits::heap_level;
 use distribkv_env::os::usage::Usage;
@@ -18,17 +19,12 @@ use crate::tune::{executors, gather};
 /// machine see the memory that the others have prefaulted.
 const AVAILABLE_DIVISOR_MIN: u64 = 4;
 
-/// At most this fraction of the node's memory is prefaulted. The caches shrink to make room for it.
-const READY_DIVISOR_MIN: u64 = 8;
-
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A heap is checked again before it can be full at this rate, but not sooner than after this interval.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(15);
-/// The least limits of a node allow a heap of this size, whatever its `memory_bytes`.
-const FULL_BYTES_MIN: usize = 192 << 20;
 
 /// A node is quiet if it has used less than this CPU time in this number of checks: 15 % of a core for 15 s.
 const QUIET_CPU_MAX: Duration = Duration::from_millis(2250);
@@ -41,11 +37,8 @@ const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
 /// whose memory would be spread over huge pages that a quiet node cannot return.
 const SMALL_HEAP_BYTES_PER_KEYSPACE: u64 = 192 << 10;
 
-/// Below this `memory_bytes`, kept memory and huge pages could take a node beyond it.
-const SMALL_NODE_BYTES: u64 = 1 << 30;
-
-fn is_small_node(settings: &Settings) -> bool {
-    settings.node.heap_ready_bytes == 0 && settings.memory_bytes(cgroup::memory_bytes) < SMALL_NODE_BYTES
+pub fn plan(settings: &Settings) -> MemoryPlan {
+    MemoryPlan::new(settings.memory_bytes(cgroup::memory_bytes), settings.node.heap_ready_bytes)
 }
 
 /// Whether the node's memory limits add up to at most 70 % of the usable memory, the rule of `kvserver tune
@@ -59,7 +52,7 @@ fn has_spare_memory(settings: &Settings) -> bool {
 /// Keeps freed memory in the process, if there is memory to spare. Call it before the process has a second
 /// thread.
 pub fn keep(settings: &Settings) {
-    if is_small_node(settings) {
+    if plan(settings).is_small {
         heap::keep_nothing();
     } else if has_spare_memory(settings) {
         heap::keep();
@@ -70,7 +63,7 @@ pub fn keep(settings: &Settings) {
 /// fills up with values first and with blocks later, and the allocator cannot use the memory of one for the
 /// other. A quiet node returns it too, unless its heap is prefaulted.
 pub fn trim_when_due(settings: &Settings) {
-    let resident_max = settings.memory_bytes(cgroup::memory_bytes) / 4 * 3;
+    let resident_max = plan(settings).resident as u64;
     let is_prefaulted = settings.node.heap_ready_bytes > 0;
     let check = move || {
         let mut cpu_before = Duration::ZERO;
@@ -90,11 +83,8 @@ pub fn trim_when_due(settings: &Settings) {
 
 /// Shrinks the caches when the heap nears the node's memory, and an eighth later holds busy tenants back.
 /// Resumes huge pages when the heap has grown, except on a small node.
-pub fn follow_growth(settings: &Settings, cores: u32, budget: MemoryBudget) {
-    let is_small = is_small_node(settings);
-    let memory = settings.memory_bytes(cgroup::memory_bytes) as usize;
-    let bytes_max = memory / 8 * if is_small { 5 } else { 6 };
-    let full_bytes = (bytes_max + memory / 8).max(FULL_BYTES_MIN);
+pub fn follow_growth(cores: u32, budget: MemoryBudget) {
+    let MemoryPlan { is_small, heap_short, heap_full, .. } = budget.plan;
     let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
@@ -104,15 +94,15 @@ pub fn follow_growth(settings: &Settings, cores: u32, budget: MemoryBudget) {
                 heap::resume_huge_pages();
             }
             // Kept memory goes first.
-            if bytes > bytes_max {
+            if bytes > heap_short {
                 heap::trim();
                 bytes = measure();
             }
-            budget.follow_process(bytes, bytes_max);
-            budget.set_heap_full(bytes > full_bytes);
-            heap_level::set_full(bytes > full_bytes);
+            budget.follow_process(bytes, heap_short);
+            budget.set_heap_full(bytes > heap_full);
+            heap_level::set_full(bytes > heap_full);
             let until_full =
-                Duration::from_millis((full_bytes.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
+                Duration::from_millis((heap_full.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
             thread::sleep(until_full.clamp(FULL_CHECK_INTERVAL, TRIM_CHECK_INTERVAL));
         }
     };
@@ -137,13 +127,13 @@ pub fn make_ready(settings: &Settings) {
     if !has_spare_memory(settings) {
         return;
     }
-    let bytes_max = settings.memory_bytes(cgroup::memory_bytes) / READY_DIVISOR_MIN;
+    let planned = plan(settings).prefaulted as u64;
     let prefault = move || {
         let has_room = || {
             let memory = gather::memory_now();
             memory.available > memory.limit() / AVAILABLE_DIVISOR_MIN
         };
-        match heap::make_ready(bytes.min(bytes_max), has_room) {
+        match heap::make_ready(planned, has_room) {
             Ok(ready) if ready == bytes => tracing::debug!(bytes, "heap prefaulted"),
             Ok(ready) => {
                 tracing::info!(ready, wanted = bytes, "heap prefaulted only in part: memory is short");

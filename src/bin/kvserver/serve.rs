@@ -19,6 +19,7 @@ use distribkv::host::start::setup::Setup;
 use distribkv::tune::OpenFiles;
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::input::{path, text};
+use distribkv_base::memory::MemoryPlan;
 use distribkv_base::planted::Planted;
 use distribkv_client::tls::{NodeTls, start_reloading};
 use distribkv_cluster::config::Settings;
@@ -28,17 +29,14 @@ use distribkv_edge::EdgeLimits;
 use distribkv_edge::members::Members;
 use distribkv_edge::scope::port::{Port, Role};
 use distribkv_env::executor::CorePlacement;
+use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
-use distribkv_env::os::{cgroup, process};
 use sd_notify::NotifyState;
 
 use crate::event::Event;
 use crate::listeners::Bound;
 use crate::tune::{self, gather};
 use crate::{heap, output, recover, tls};
-
-/// A node accepts one connection for this much of its memory. An idle one takes about a quarter with TLS.
-const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
 
 /// The flags of a node that are no fields of its settings.
 pub struct Options {
@@ -120,7 +118,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
     let by_files = files.connections_per_core(open_files_max);
     let server = ServerOptions {
         profile: options.profile,
-        connections_max: connections_max(by_files, settings.memory_bytes(cgroup::memory_bytes), cores),
+        connections_max: connections_max(by_files, &heap::plan(&settings), cores),
         tls,
         spin: busy_poll_limit(settings.node.spin_us, gather::cpu_quota_milli()),
         new_root_password: options.new_root_password,
@@ -129,7 +127,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
         exit_text: recover::exit_text,
     };
     let mut node = NodeConfig::new(settings, cores);
-    heap::follow_growth(&node.settings, cores, node.budget.clone());
+    heap::follow_growth(cores, node.budget.clone());
     node.recovery = recovery;
     node.planted = options.planted;
     node.keyspaces_max =
@@ -188,8 +186,8 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
 }
 
 /// The limit on connections of one core, so that memory and file descriptors remain for the node itself.
-fn connections_max(by_files: u64, memory_bytes: u64, cores: u32) -> usize {
-    let by_memory = memory_bytes / MEMORY_BYTES_PER_CONNECTION / u64::from(cores);
+fn connections_max(by_files: u64, plan: &MemoryPlan, cores: u32) -> usize {
+    let by_memory = plan.connections as u64 / u64::from(cores);
     let limit = by_files.clamp(1, by_memory.max(EdgeLimits::DEFAULT.connections_max as u64));
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
@@ -257,9 +255,10 @@ mod tests {
 
     #[test]
     fn memory_and_file_descriptors_limit_the_connections() {
-        assert_eq!(connections_max(1_048_576, 256 << 20, 4), EdgeLimits::DEFAULT.connections_max);
-        assert_eq!(connections_max(1_048_576, 4 << 30, 4), 16_384);
-        assert_eq!(connections_max(7500, 4 << 30, 2), 7500);
+        let (small, large) = (MemoryPlan::new(256 << 20, 0), MemoryPlan::new(4 << 30, 0));
+        assert_eq!(connections_max(1_048_576, &small, 4), EdgeLimits::DEFAULT.connections_max);
+        assert_eq!(connections_max(1_048_576, &large, 4), 16_384);
+        assert_eq!(connections_max(7500, &large, 2), 7500);
     }
 
     #[test]

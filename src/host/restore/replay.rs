@@ -10,7 +10,6 @@ use bytes::Bytes;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_cluster::config::Settings;
 use distribkv_env::Env;
-use distribkv_env::os::cgroup;
 use distribkv_log::TableSet;
 use distribkv_log::read::read_only::EntryReader;
 use distribkv_raft::{Entry, Standing};
@@ -27,24 +26,22 @@ use super::replay_files::LaneFiles;
 use super::report::{Loss, ShardReport};
 use super::salvage::{self, Salvage};
 use super::survivor::{Base, ShardSource};
-use crate::host::open::snapshots;
+use crate::host::open::{memory_plan, snapshots};
 
 /// The entries of several batches of the log are applied together, up to this size.
 const GATHERED_BYTES_MAX: usize = 256 << 10;
-/// The largest cache, unless the settings have a size.
-const CACHE_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory that a replay for the node of these settings may take.
 #[doc(hidden)]
 #[must_use]
 pub fn replay_limits(settings: &Settings) -> ReplayLimits {
-    let cache_bytes = match settings.node.block_cache_bytes {
-        0 => (settings.memory_bytes(cgroup::memory_bytes) / 4).min(CACHE_BYTES_MAX),
-        bytes => bytes,
+    let cache_bytes_max = match settings.node.block_cache_bytes {
+        0 => memory_plan(settings).replay_cache,
+        bytes => usize::try_from(bytes).expect("validated to fit memory"),
     };
     ReplayLimits {
         memtable_bytes_max: settings.node.snapshot_bytes_max,
-        cache_bytes_max: usize::try_from(cache_bytes).expect("validated to fit memory"),
+        cache_bytes_max,
         value_bytes_min: snapshots(&settings.node).value_bytes_min(),
     }
 }

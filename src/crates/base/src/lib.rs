@@ -8,6 +8,7 @@
 //! | [`http2`] | frames and HPACK |
 //! | [`input`] | parsers of addresses, durations and paths |
 //! | [`size`] | sizes in texts for people |
+//! | [`memory`] | the limits that follow from the memory of a node |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | `level` | the levels of finalization, and their features |
 //! | `sentences` | the texts by which a Clerk recognizes refusals |
@@ -22,6 +23,7 @@ pub mod input;
 pub mod keyspace;
 #[doc(hidden)]
 pub mod level;
+pub mod memory;
 pub mod planted;
 #[doc(hidden)]
 pub mod sentences;

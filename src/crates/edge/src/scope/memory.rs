@@ -1,21 +1,11 @@
-//! Divides the memory of a node among the things that clients can make it store.
-//!
-//! | use | part of the memory | shared by |
-//! |---|---|---|
-//! | large answers of the etcd API | 1/4, at most 4 GiB | the node |
-//! | long-lived calls and watchers | 1/8, at most 2 GiB | the node |
-//! | sorting for an etcd snapshot | 1/64, at most 64 MiB | one of six turns |
-//! | bytes in flight | 1/8; 32 to 256 MiB for each core | a core |
-//! | events for watchers | 1/16; 8 to 256 MiB for each core | a core |
-//!
-//! These are limits: nothing is allocated in advance. One core serves a connection, so the first two are not
-//! divided among the cores. A single client could use only a small part of them otherwise.
+//! The memory for the things that clients can make a node store, within its [`MemoryPlan`].
 
 use std::sync::Arc;
 
+use distribkv_base::memory::{EVENT_BYTES_MIN, IN_FLIGHT_BYTES_MIN, MemoryPlan};
 use distribkv_env::metrics::{Metric, Readings};
 
-use super::options::{EdgeOptions, EtcdOptions};
+use super::options::EdgeOptions;
 use crate::limits::EdgeLimits;
 use crate::limits::pool::Pool;
 use crate::limits::rate_limit::RateLimiters;
@@ -27,9 +17,6 @@ use crate::watch::WatchLimits;
 pub(crate) const MEMORY_PER_WEIGHT: usize = 3;
 /// The pool of large answers, as a multiple of the largest one. A connection gets three quarters of a pool.
 const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
-const LONG_CALLS_BYTES_MAX: usize = 2 << 30;
-const CORE_BYTES_MIN: usize = 32 << 20;
-const EVENT_BYTES_MIN: usize = 8 << 20;
 
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
@@ -45,16 +32,16 @@ pub struct ClientMemory {
 }
 
 impl ClientMemory {
-    /// The limits of a node that may use `memory_bytes`.
-    pub fn of_node(memory_bytes: u64, cores: usize) -> Self {
-        let memory = usize::try_from(memory_bytes).unwrap_or(usize::MAX);
+    pub fn of_node(plan: &MemoryPlan, cores: usize) -> Self {
         Self {
-            answers: Pool::new((memory / 4).min(EtcdOptions::DEFAULT.answer_bytes_max * POOL_PER_ANSWER)),
-            long_calls: Pool::new((memory / 8).min(LONG_CALLS_BYTES_MAX)),
+            answers: Pool::new(plan.large_answers),
+            long_calls: Pool::new(plan.long_calls),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
-            core_bytes: (memory / 8 / cores).clamp(CORE_BYTES_MIN, EdgeLimits::DEFAULT.core_bytes_max),
-            event_bytes: (memory / 16 / cores).clamp(EVENT_BYTES_MIN, WatchLimits::DEFAULT.event_bytes_max),
+            core_bytes: (plan.in_flight / cores)
+                .clamp(IN_FLIGHT_BYTES_MIN, EdgeLimits::DEFAULT.core_bytes_max),
+            event_bytes: (plan.watch_events / cores)
+                .clamp(EVENT_BYTES_MIN, WatchLimits::DEFAULT.event_bytes_max),
         }
     }
 
@@ -95,11 +82,13 @@ impl ClientMemory {
 mod tests {
     use super::*;
     use crate::grpc::method::Services;
+    use crate::scope::options::EtcdOptions;
 
     #[test]
     fn the_limits_follow_from_the_memory() {
         let mebibytes = |memory: u64, cores| {
-            let EdgeOptions { limits, etcd, .. } = ClientMemory::of_node(memory, cores).limit(EdgeOptions {
+            let memory = ClientMemory::of_node(&MemoryPlan::new(memory, 0), cores);
+            let EdgeOptions { limits, etcd, .. } = memory.limit(EdgeOptions {
                 limits: EdgeLimits::DEFAULT,
                 kv_limits: distribkv_state::kv::Limits::DEFAULT,
                 etcd: EtcdOptions::DEFAULT,

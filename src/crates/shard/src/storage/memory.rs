@@ -4,9 +4,6 @@
 //! only guaranteed an equal part. Its cache gets what remains after its other uses. The cores publish their
 //! use several times a second, so the limit can be exceeded by the growth in that time.
 //!
-//! The limits for clients and for data add up to more than the node's memory, because few loads reach them
-//! all. The caches give way if one does.
-//!
 //! The sizes that a core gets beside its equal part hold for up to eight cores with data. More cores divide
 //! the sum of eight, so further keyspaces do not raise it.
 //!
@@ -17,6 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use distribkv_base::ids::CoreId;
+use distribkv_base::memory::{
+    BULK_BYTES_MIN, CACHE_BYTES_MIN, LEASE_BYTES_MIN, LOG_QUEUE_BYTES_MIN, MemoryPlan,
+};
 use distribkv_cluster::place::{FULL_SHARES, GroupKind};
 use distribkv_env::{Env, Instant};
 use distribkv_state::machine::WINDOW_BYTES_MIN;
@@ -29,36 +29,12 @@ use crate::storage::shared::Shared;
 use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, WaiterMemory, divide_by_rate};
 use crate::storage::unflushed::{Changes, Unflushed};
 
-/// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
-const MEMTABLE_SHARE: usize = 4;
-const ENTRY_SHARE: usize = 8;
-/// The same for the bulk deletes in its memtables, and their least budget.
-const BULK_SHARE: usize = 8;
-const BULK_BYTES_MIN: usize = 2 << 20;
-/// The leases of a node take at most this fraction of the budget. Each keyspace may have the second size.
-const LEASE_SHARE: usize = 2;
-const LEASE_BYTES_MIN: usize = 32 << 10;
-/// The waits for keys that the leaders of a node keep take at most this fraction of the budget.
-const WAITER_SHARE: usize = 8;
-/// The shards divide this fraction of the budget for the large answers that their sessions store.
-const STORED_ANSWER_SHARE: usize = 8;
-/// The cores divide this fraction of the budget for unwritten entries of followers. Each gets one window.
-const LOG_QUEUE_SHARE: usize = 8;
-const LOG_QUEUE_BYTES_MIN: usize = 8 << 20;
 /// The windows of this many groups need no further limit, which would make leaders send entries twice.
 const FEW_GROUPS: usize = 12;
 /// The queues and read caches of a small node's lanes, which many shards fill while they catch up.
 const FULL_LOG_BYTES: usize = 64 << 20;
-/// The windows of a core take at most this fraction of the budget.
-const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
-/// The indexes of small blocks take at most this fraction of the budget. Larger shards write large blocks.
-const SMALL_INDEX_SHARE: usize = 8;
-/// Views may take this much even on a small node.
-const VIEW_BYTES_MIN: usize = 128 << 20;
-/// The cache has at least this size, even if memtables and indexes take the whole budget.
-const CACHE_BYTES_MIN: usize = 8 << 20;
 /// A core keeps heads only if it has this much memory for each key. About a quarter of them fit then.
 const BYTES_FOR_HEAD_MIN: u64 = 10;
 /// At each measurement of the process, the caches regain this fraction of its room.
@@ -67,7 +43,7 @@ const REGROWTH_DIVISOR: usize = 16;
 /// The budget of a node, shared by its cores.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    bytes: usize,
+    pub plan: MemoryPlan,
     /// The use of each core.
     used: Arc<[AtomicUsize]>,
     /// The parts of it that leases, and the waits for keys take.
@@ -84,18 +60,15 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// The budget of a node that may use this much memory in all. It is half of it: the rest is for requests,
-    /// logs and the allocator.
     #[must_use]
-    pub fn of_node(memory_bytes: u64, cores: u32) -> Self {
-        let bytes = usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX);
+    pub fn new(plan: MemoryPlan, cores: u32) -> Self {
         let zeros = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
         Self {
-            bytes,
+            plan,
             used: zeros(),
             leases: zeros(),
             waiters: zeros(),
-            unflushed: Arc::new(Unflushed::new(bytes)),
+            unflushed: Arc::new(Unflushed::new(plan.unflushed)),
             answer_excess: Arc::default(),
             withheld: Arc::default(),
             is_heap_full: Arc::default(),
@@ -115,11 +88,11 @@ impl MemoryBudget {
         let before = self.withheld.load(Ordering::Relaxed);
         let withheld = if process_bytes > process_bytes_max {
             let used: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-            before.max(self.bytes.saturating_sub(used) + process_bytes - process_bytes_max)
+            before.max(self.plan.data.saturating_sub(used) + process_bytes - process_bytes_max)
         } else {
             before.saturating_sub((process_bytes_max - process_bytes) / REGROWTH_DIVISOR)
         };
-        self.withheld.store(withheld.min(self.bytes), Ordering::Relaxed);
+        self.withheld.store(withheld.min(self.plan.data), Ordering::Relaxed);
     }
 
     /// Keeps further values out of the caches while the heap is almost full.
@@ -137,21 +110,21 @@ impl MemoryBudget {
 
     /// The limits of each of the cores with groups.
     fn limits(&self, cores: u32, config: &Config) -> CoreLimits {
-        let (of_core, changes) = (self.bytes / cores as usize, config.snapshots.changes_bytes_max);
+        let (plan, cores, changes) = (&self.plan, cores as usize, config.snapshots.changes_bytes_max);
         CoreLimits {
-            memtables: (of_core / MEMTABLE_SHARE).max(self.scaled(changes)),
-            bulk: (of_core / BULK_SHARE).max(self.scaled(BULK_BYTES_MIN)),
-            entries: (of_core / ENTRY_SHARE).max(self.scaled(config.limits.cache_bytes_max)),
+            memtables: (plan.memtables / cores).max(self.scaled(changes)),
+            bulk: (plan.bulk_deletes / cores).max(self.scaled(BULK_BYTES_MIN)),
+            entries: (plan.recent_entries / cores).max(self.scaled(config.limits.cache_bytes_max)),
             // Small settings keep the windows small, so that values are collected with little data.
             windows_min: self.scaled(WINDOW_BYTES_MIN.min(changes)),
-            windows_max: self.scaled(self.bytes / WINDOW_SHARE_MAX),
+            windows_max: self.scaled(plan.event_windows),
             cache_min: self.scaled(CACHE_BYTES_MIN),
         }
     }
 
     /// Gives a shard its part of the memory for stored answers.
     fn share_answers(&self, share: &mut Option<AnswerShare>, shards: u32) {
-        let excess_max = self.bytes / STORED_ANSWER_SHARE;
+        let excess_max = self.plan.stored_answers;
         let new = || AnswerShare {
             bytes: 0,
             excess: Arc::clone(&self.answer_excess),
@@ -165,14 +138,14 @@ impl MemoryBudget {
     fn share_waiters(&self, own: &WaiterMemory, core: CoreId) {
         self.waiters[core.0 as usize].store(own.bytes.get(), Ordering::Relaxed);
         let total: usize = self.waiters.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
-        own.bytes_max.set((self.bytes / WAITER_SHARE).saturating_sub(total - own.bytes.get()));
+        own.bytes_max.set(self.plan.waits_for_keys.saturating_sub(total - own.bytes.get()));
     }
 
     /// Publishes the use of a core. Returns the most that it may use.
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
         let total: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-        let bytes = self.bytes - self.withheld.load(Ordering::Relaxed);
+        let bytes = self.plan.data - self.withheld.load(Ordering::Relaxed);
         bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
     }
 }
@@ -216,21 +189,21 @@ impl CoreMemory {
     pub(super) fn is_exceeded(&self) -> bool {
         self.budget.as_ref().is_some_and(|budget| {
             let used: usize = budget.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-            used + budget.withheld.load(Ordering::Relaxed) > budget.bytes
+            used + budget.withheld.load(Ordering::Relaxed) > budget.plan.data
                 || budget.unflushed.cache_bytes_max() == Some(0)
         })
     }
 
     /// The most memory of the views of pinned readers.
     pub(super) fn view_bytes_max(&self) -> usize {
-        self.budget.as_ref().map_or(usize::MAX, |it| it.scaled((it.bytes / 2).max(VIEW_BYTES_MIN)))
+        self.budget.as_ref().map_or(usize::MAX, |it| it.scaled(it.plan.views))
     }
 
     /// Counts the changes of the groups in the budget of the node, and ends the waits for it.
     pub(super) fn charge<E: Env>(&self, groups: &mut [GroupWork<'_, E>], config: &Config) {
         let Some(budget) = &self.budget else { return };
         let of_node = groups.len() * config.cores_with_groups() as usize;
-        let log_queue = budget.bytes / LOG_QUEUE_SHARE / config.cores_with_groups() as usize;
+        let log_queue = budget.plan.log_queues / config.cores_with_groups() as usize;
         let has_many =
             config.held_shards() as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
         let log_queue = if has_many { log_queue.max(LOG_QUEUE_BYTES_MIN) } else { usize::MAX };
@@ -288,8 +261,7 @@ impl CoreMemory {
         let shards = config.held_shards().max(1);
         let mut cache = cache.borrow_mut();
         for group in groups.iter_mut() {
-            group.storage.small_index_bytes_max =
-                (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(shards);
+            group.storage.small_index_bytes_max = budget.plan.small_indexes as u64 / u64::from(shards);
             budget.share_answers(&mut group.storage.answer_share, shards);
             for handle in group.state.take_released() {
                 cache.release(group.storage.shard, &handle);
@@ -303,7 +275,7 @@ impl CoreMemory {
         let bytes_max = self.cache_bytes.unwrap_or(left.max(limits.cache_min));
         let keys: u64 =
             groups.iter().filter(|it| it.kind == GroupKind::Hashed).map(|it| it.state.keys()).sum();
-        let keys_max = self.cache_bytes.unwrap_or(budget.bytes / cores) as u64 / BYTES_FOR_HEAD_MIN;
+        let keys_max = self.cache_bytes.unwrap_or(budget.plan.data / cores) as u64 / BYTES_FOR_HEAD_MIN;
         // A core near the limit must not read its heads again and again.
         self.has_too_many_keys = keys > if self.has_too_many_keys { keys_max / 5 * 4 } else { keys_max };
         let for_heads = match budget.for_heads.load(Ordering::Relaxed) {
@@ -361,7 +333,7 @@ fn share_leases<E: Env>(groups: &mut [GroupWork<'_, E>], budget: &MemoryBudget, 
     budget.leases[core.0 as usize].store(of_core, Ordering::Relaxed);
     let total: usize = budget.leases.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
     for group in groups {
-        let left = (budget.bytes / LEASE_SHARE).saturating_sub(total - group.state.lease_bytes());
+        let left = budget.plan.leases.saturating_sub(total - group.state.lease_bytes());
         group.storage.lease_bytes_max = Share::THREE_QUARTERS.of(left).max(LEASE_BYTES_MIN);
     }
 }
@@ -385,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_core_takes_what_the_others_leave_and_gives_back_their_equal_part() {
-        let budget = MemoryBudget::of_node(2000, 2);
+        let budget = MemoryBudget::new(MemoryPlan::new(2000, 0), 2);
         assert_eq!(budget.claim(CoreId(1), 100), 1000);
         assert_eq!(budget.claim(CoreId(0), 900), 900);
         assert_eq!(budget.claim(CoreId(1), 400), 500);
@@ -395,7 +367,7 @@ mod tests {
     /// The sums in MiB over the busy cores of 64: memtables, bulk deletes, entries, the least windows and
     /// caches, the largest windows, and the views of one keyspace for each core.
     fn sums(memory_mib: u64, busy: u32) -> [usize; 7] {
-        let budget = MemoryBudget::of_node(memory_mib << 20, 64);
+        let budget = MemoryBudget::new(MemoryPlan::new(memory_mib << 20, 0), 64);
         for core in 0..64 {
             budget.claim(CoreId(core), usize::from(core < busy));
         }
@@ -419,7 +391,7 @@ mod tests {
 
     #[test]
     fn the_budget_shrinks_by_the_excess_of_the_process_and_grows_back() {
-        let budget = MemoryBudget::of_node(2000, 1);
+        let budget = MemoryBudget::new(MemoryPlan::new(2000, 0), 1);
         assert_eq!(budget.claim(CoreId(0), 800), 1000);
         for (process_bytes, expected) in [(1600, 700), (1600, 700), (1340, 710), (9000, 0)] {
             budget.follow_process(process_bytes, 1500);

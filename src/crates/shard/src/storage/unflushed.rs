@@ -20,8 +20,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The parts of all groups are this fraction of the budget. So is the excess that a heavy entry tolerates.
 const SLACK_SHARE: usize = 8;
 const PART_BYTES_MIN: usize = 256 << 10;
-/// The least limits of a node allow changes of this size, whatever its memory.
-const BUDGET_BYTES_MIN: usize = 96 << 20;
 
 /// The sums of a node, shared by its cores.
 #[derive(Debug, Default)]
@@ -63,7 +61,7 @@ fn publish(sum: &AtomicUsize, published: &mut usize, new: usize) {
 
 impl Unflushed {
     pub(super) fn new(budget: usize) -> Self {
-        Self { budget: budget.max(BUDGET_BYTES_MIN), ..Self::default() }
+        Self { budget, ..Self::default() }
     }
 
     /// Leaves up to half of the budget to the queues and caches of the logs.
