@@ -24,7 +24,7 @@ use crate::service::Service;
 use crate::service::caller::{Caller, Context};
 use crate::service::demand::Demand;
 use crate::service::streams::{StreamKey, Streams};
-use crate::storage::group::{GroupStorage, Load};
+use crate::storage::group::{GroupStorage, Load, Wait};
 
 /// The parts of a replica that a call borrows.
 pub(crate) struct ReplicaCalls<'a, 't, E: Env> {
@@ -194,7 +194,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         // access policy is not served even then.
         let is_stuck = self.service.kind() != GroupKind::System
             && self.storage.disk.is_short()
-            && self.storage.is_memory_full(self.service.state(), &config.snapshots);
+            && self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Flush);
         (self.applying.is_replaying(self.service.state().applied()) && !is_stuck)
             .then_some(FailureKind::NotProposed)
     }

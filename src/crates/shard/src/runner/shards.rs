@@ -337,7 +337,7 @@ impl<E: Env> Shards<E> {
             if replica.service.has_mirror_record() {
                 self.mirror_found.raise();
             }
-            if replica.is_held_back() {
+            if replica.is_held_back(turn.config) {
                 self.held_back.insert(shard);
             }
             if replica.is_state_damaged() {

@@ -102,7 +102,7 @@ impl Snapshots {
     /// Whether a memtable of this size is so large that not even committed entries are applied until a table
     /// contains part of it. A leader refuses all writes but deletes long before that, so this is usually a
     /// follower that writes its tables more slowly than other nodes. The entries wait in the log.
-    pub(crate) fn is_memory_full(&self, memtable_bytes: usize) -> bool {
+    pub(crate) fn stops_applying(&self, memtable_bytes: usize) -> bool {
         memtable_bytes > self.memtable_bytes_max().saturating_mul(4)
     }
 }

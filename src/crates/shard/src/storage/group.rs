@@ -84,8 +84,22 @@ pub(crate) struct GroupStorage<E: Env> {
     /// The memory that the indexes of small blocks may take.
     pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
+    is_paused: bool,
     memtables: Rc<Cell<Memtables>>,
     waiters: Rc<WaiterMemory>,
+}
+
+/// What the next entry of a group waits for. Of several reasons, the first one is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// A spill or a flush has to take its bulk deletes from the memtable.
+    Spill,
+    /// Its memtable is full, or the node has no memory for the entry.
+    Flush,
+    /// Other groups have to complete their large answers.
+    Answers,
+    /// The jobs of the core are behind. See [`GroupStorage::pause_for_jobs`].
+    Jobs,
 }
 
 /// A task holds a clone to delay the deletion of its replica, so that its result cannot reach a later one.
@@ -187,6 +201,7 @@ impl<E: Env> GroupStorage<E> {
             log_queue_bytes_max: usize::MAX,
             small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
+            is_paused: false,
             waiters: Rc::clone(&resources.waiters),
             // No load may delay the revocation of a permission.
             memtables: if group.kind == GroupKind::System {
@@ -228,9 +243,23 @@ impl<E: Env> GroupStorage<E> {
             || self.charge.is_nearly_full()
     }
 
-    /// Whether no entry may be applied before a flush.
-    pub(crate) fn is_memory_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
-        self.charge.waits() || settings.is_memory_full(self.counted_bytes(state, settings))
+    /// Whether the next entry may begin.
+    pub(crate) fn may_apply(&self, state: &dyn Machine, settings: &Snapshots) -> Result<(), Wait> {
+        let sum = self.memtables.get();
+        let needs_spill = sum.is_bulk_full(|| state.bulk_bytes()) || is_flush_overdue(state);
+        // Deletes free a full disk, so they stay in memory if a spill could take the space of the next flush.
+        let spill_fits = || self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2));
+        if needs_spill && !self.flushes.found_disk_full() && spill_fits() {
+            Err(Wait::Spill)
+        } else if self.charge.waits() || settings.stops_applying(self.counted_bytes(state, settings)) {
+            Err(Wait::Flush)
+        } else if sum.holds_back_answer(self.shard, || state.answer_bytes()) {
+            Err(Wait::Answers)
+        } else if self.is_paused {
+            Err(Wait::Jobs)
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts the entry that was just applied in the budget of the node.
@@ -247,20 +276,7 @@ impl<E: Env> GroupStorage<E> {
         Changes { memtable_bytes: state.memtable_bytes(), frozen_bytes: state.frozen_bytes(), can_flush }
     }
 
-    /// Whether applying waits until a flush or a spill takes the bulk deletes from the memtable. They stay in
-    /// memory if a spill could take the disk space of the flush after it, because deletes free a full disk.
-    pub(crate) fn is_bulk_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
-        (self.memtables.get().is_bulk_full(|| state.bulk_bytes()) || is_flush_overdue(state))
-            && !self.flushes.found_disk_full()
-            && self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2))
-    }
-
-    /// Whether the next entry waits until other groups have completed their large answers.
-    pub(crate) fn waits_for_answers(&self, state: &dyn Machine) -> bool {
-        self.memtables.get().holds_back_answer(self.shard, || state.answer_bytes()) && !state.is_applying()
-    }
-
-    /// Whether one of these two waits is likely, or that of the charge. No event of the group ends them.
+    /// Whether a [`Wait`] is likely that no event of the group ends.
     pub(crate) fn may_wait_for_others(&self) -> bool {
         let sum = self.memtables.get();
         self.charge.waits()
@@ -276,11 +292,15 @@ impl<E: Env> GroupStorage<E> {
         });
     }
 
-    /// Whether applying waits for the jobs of the core in this turn. The debt of its neighbours delays no
-    /// group that writes little.
-    pub(crate) fn is_paced(&self, state: &dyn Machine, settings: &Snapshots, now: Instant) -> bool {
+    /// Pauses applying until [`Self::resume`] if the jobs of the core are behind. The debt of its neighbours
+    /// delays no group that writes little.
+    pub(crate) fn pause_for_jobs(&mut self, state: &dyn Machine, settings: &Snapshots, now: Instant) {
         let is_flush_late = settings.is_flush_late(self.counted_bytes(state, settings));
-        (is_flush_late || !self.writes.is_light) && self.pace.holds_back(is_flush_late, now)
+        self.is_paused = (is_flush_late || !self.writes.is_light) && self.pace.holds_back(is_flush_late, now);
+    }
+
+    pub(crate) fn resume(&mut self) {
+        self.is_paused = false;
     }
 
     /// Records the size of applied entries, and by how much the memtable has grown.
@@ -313,7 +333,7 @@ impl<E: Env> GroupStorage<E> {
         if self.disk.is_short() || self.flushes.found_disk_full() {
             return !settings.has_too_many_changes(self.counted_bytes(state, settings)) && flush_fits();
         }
-        !self.is_memory_full(state, settings)
+        self.may_apply(state, settings) != Err(Wait::Flush)
     }
 
     /// Returns the reason if disk or memory have no room for a command. One that only renews keys is

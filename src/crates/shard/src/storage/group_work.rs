@@ -26,7 +26,7 @@ use crate::storage::files::view_files::ViewFiles;
 use crate::storage::files::write::WriteJob;
 use crate::storage::files::{OpenSnapshot, ValueFile, membership_of};
 use crate::storage::flush_schedule::{Conditions, Urgency};
-use crate::storage::group::GroupStorage;
+use crate::storage::group::{GroupStorage, Wait};
 use crate::storage::merges::{self, Due, JobKind, Merges};
 use crate::storage::skipped_keys::Runs;
 use crate::storage::snapshot_requests::{SnapshotAsk, SnapshotConditions, SnapshotReply, WriteFault};
@@ -106,8 +106,10 @@ impl<E: Env> GroupWork<'_, E> {
     pub(super) fn is_starting(&self, config: &Config) -> bool {
         self.is_replaying
             && !self.is_damaged()
-            && !self.storage.is_memory_full(self.state, &config.snapshots)
-            && !self.storage.is_bulk_full(self.state, &config.snapshots)
+            && !matches!(
+                self.storage.may_apply(self.state, &config.snapshots),
+                Err(Wait::Spill | Wait::Flush)
+            )
             && !self.storage.is_crowded(self.state, &config.snapshots)
     }
 
@@ -155,8 +157,8 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Returns the urgency of the next table if it is due.
     pub(super) fn flush_due(&mut self, lacks_memory: bool, config: &Config, now: Instant) -> Option<Urgency> {
-        let waits_for_entry =
-            self.state.is_applying() && !self.storage.is_bulk_full(self.state, &config.snapshots);
+        let waits_for_entry = self.state.is_applying()
+            && self.storage.may_apply(self.state, &config.snapshots) != Err(Wait::Spill);
         if !self.may_write(config) || waits_for_entry {
             return None;
         }

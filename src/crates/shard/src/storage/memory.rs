@@ -23,7 +23,7 @@ use distribkv_state::machine::WINDOW_BYTES_MIN;
 
 use crate::runner_config::Config;
 use crate::share::Share;
-use crate::storage::group::AnswerShare;
+use crate::storage::group::{AnswerShare, Wait};
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
 use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, WaiterMemory, divide_by_rate};
@@ -318,9 +318,7 @@ fn share_entries<E: Env>(
         let part = part.min(config.limits.cache_bytes_max);
         group.raft.resize_cache(part);
         used += part.min(*rate);
-        if group.storage.is_memory_full(group.state, &config.snapshots)
-            || group.storage.is_bulk_full(group.state, &config.snapshots)
-        {
+        if let Err(Wait::Spill | Wait::Flush) = group.storage.may_apply(group.state, &config.snapshots) {
             group.raft.evict_unapplied();
         }
     }

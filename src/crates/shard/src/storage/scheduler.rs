@@ -15,6 +15,7 @@ use super::space::{CheckedSpace, Level};
 use crate::runner_config::{Config, Snapshots};
 use crate::storage::flush_round::{DueFlush, next_round};
 use crate::storage::flush_schedule::Urgency;
+use crate::storage::group::Wait;
 use crate::storage::group_work::{GroupWork, JobContext};
 use crate::storage::jobs::{Job, JobInput};
 use crate::storage::merges::JobKind;
@@ -82,7 +83,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
         let Config { permits, snapshots: settings, .. } = &*self.shared.config;
         let waits = |it: &GroupWork<'_, E>| {
             it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings)
-                || it.storage.is_bulk_full(it.state, settings)
+                || it.storage.may_apply(it.state, settings) == Err(Wait::Spill)
                 || it.storage.charge.needs_flush()
                 || !it.state.spills().is_empty()
         };
@@ -146,7 +147,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
             let bytes = group.state.memtable_bytes();
             let lacks_memory = flush_from.is_some_and(|least| bytes >= least)
                 || group.storage.is_crowded(group.state, &config.snapshots)
-                || group.storage.is_bulk_full(group.state, &config.snapshots);
+                || group.storage.may_apply(group.state, &config.snapshots) == Err(Wait::Spill);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
             let is_full =
                 bytes >= config.snapshots.memtable_bytes_max() || (lacks_memory && bytes == largest);

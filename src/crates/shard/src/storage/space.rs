@@ -355,7 +355,7 @@ impl DiskSpace {
         // Deletes are small and free space, so their limit is higher.
         let bytes = pressure.memtable_bytes;
         let is_over =
-            if grows { settings.has_too_many_changes(bytes) } else { settings.is_memory_full(bytes) };
+            if grows { settings.has_too_many_changes(bytes) } else { settings.stops_applying(bytes) };
         is_over.then(too_many)
     }
 

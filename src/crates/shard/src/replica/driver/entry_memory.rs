@@ -8,6 +8,7 @@ use distribkv_env::Env;
 
 use super::Replica;
 use crate::runner_config::Config;
+use crate::storage::group::Wait;
 use crate::turn::Turn;
 
 impl<E: Env> Replica<E> {
@@ -27,7 +28,7 @@ impl<E: Env> Replica<E> {
             if bytes > self.storage.charge.copy_bytes_max() && self.can_apply(config) {
                 self.storage.charge.reserve_plain(bytes);
             }
-            if self.storage.is_memory_full(self.service.state(), &config.snapshots) {
+            if self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Flush) {
                 self.applying.drop_fetched();
                 self.raft.evict_unapplied();
             }

@@ -69,7 +69,7 @@ use crate::service::demand::needs_leader;
 use crate::service::streams::Streams;
 use crate::storage::files::TableReadError;
 use crate::storage::flush_schedule::FlushSchedule;
-use crate::storage::group::{GroupStorage, Resources};
+use crate::storage::group::{GroupStorage, Resources, Wait};
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::{BlocksFor, StateDamage};
 use crate::storage::transfer::receiver::FetchedSnapshot;
@@ -115,8 +115,6 @@ pub(crate) struct Replica<E: Env> {
     reporter: Reporter,
     /// The work since the replica was last driven.
     cost: Cost,
-    /// Whether applying waits for the core's merges.
-    is_paced: bool,
     /// The ticks that only Raft has counted.
     quiet_ticks: u32,
     /// The term that this replica leads.
@@ -170,7 +168,6 @@ impl<E: Env> Replica<E> {
             counters: RaftCounters::new(&raft),
             reporter: Reporter::new(group.kind),
             cost: Cost::default(),
-            is_paced: false,
             quiet_ticks: 0,
             led_term: None,
             recovered_last: raft.last_index(),
@@ -458,12 +455,13 @@ impl<E: Env> Replica<E> {
         let memtable_bytes = self.service.state().memtable_bytes();
         let bulk_bytes = self.service.state().bulk_bytes();
         let answer_bytes = self.service.state().answer_bytes();
+        self.storage.resume();
         // No flush can start within an entry, so waiting there would only prolong a large delete.
-        self.is_paced = self.admit_entry(turn.config)
-            && !self.service.state().is_applying()
-            && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
+        if self.admit_entry(turn.config) && !self.service.state().is_applying() {
+            self.storage.pause_for_jobs(self.service.state(), &turn.config.snapshots, turn.now);
+        }
 
-        let mut left = if self.is_paced { 0 } else { turn.config.limits.apply_entries_max };
+        let mut left = turn.config.limits.apply_entries_max;
         while left > 0 && self.cost < cost_max && self.admit_entry(turn.config) {
             let Some(operations) = self.apply_next(turn) else { break };
             left = left.saturating_sub(operations);
@@ -521,33 +519,35 @@ impl<E: Env> Replica<E> {
     /// - the state is damaged;
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
-    /// - the memtable is full until the next table is written, or the node has no memory for the entry;
     /// - the replay of the log is quicker if the heads are read first;
-    /// - its answer is large, and those of other groups fill the memory.
+    /// - its storage reports a [`Wait`].
     ///
     /// An entry that is applied in part waits only for a spill, because any other table waits for it.
     fn can_apply(&self, config: &Config) -> bool {
         let next = self.applied().next();
         let is_covered = self.storage.flushes.installing().is_some_and(|last| next >= last);
         let waits_for_disk = self.storage.flushes.waits_for_disk() && next > self.raft.persisted_index();
-        let is_memory_full = self.storage.is_memory_full(self.service.state(), &config.snapshots);
-        let waits_for_table = (waits_for_disk || is_memory_full) && !self.service.state().is_applying();
-        let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
-        self.applying.can_apply(next)
-            && !is_held_back
-            && !self.storage.waits_for_heads
-            && !self.storage.waits_for_answers(self.service.state())
-            && !self.storage.is_bulk_full(self.service.state(), &config.snapshots)
+        let state = self.service.state();
+        let is_held_back = self.repair.is_state_damaged() || is_covered || self.storage.waits_for_heads;
+        if !self.applying.can_apply(next) || is_held_back {
+            return false;
+        }
+        match self.storage.may_apply(state, &config.snapshots) {
+            Ok(()) if !waits_for_disk => true,
+            Err(Wait::Spill) => false,
+            _ => state.is_applying(),
+        }
     }
 
     /// Whether it delays entries or calls for a short time.
-    pub(crate) fn is_held_back(&self) -> bool {
-        self.is_paced || self.throttle.has_queued()
+    pub(crate) fn is_held_back(&self, config: &Config) -> bool {
+        self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Jobs)
+            || self.throttle.has_queued()
     }
 
     /// Whether the next turn can apply entries or continue reads without waiting.
     pub(crate) fn has_more_work(&self, config: &Config) -> bool {
-        let can_apply = !self.applying.is_fetching() && !self.is_paced && self.can_apply(config);
+        let can_apply = !self.applying.is_fetching() && self.can_apply(config);
         can_apply || self.service.has_work() || self.raft.has_ready()
     }
 
