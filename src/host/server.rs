@@ -171,7 +171,7 @@ pub fn run_on(
     if node.first_root_password.is_some() {
         access.expect_root();
     }
-    let memory = ClientMemory::of_node(&node.budget.plan, placements.len());
+    let memory = ClientMemory::of_node(&node.budget.plan, placements.len(), &node.budget.heap);
     let shared = Arc::new(Shared {
         node: Arc::new(node),
         options,

@@ -1,13 +1,13 @@
 //! Decides whether a node keeps freed memory and prefaults its heap at the start, and returns kept memory
 //! before the node reaches its limit: see [`heap`].
 
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
 use distribkv_base::memory::MemoryPlan;
 use distribkv_cluster::config::Settings;
-use distribkv_edge::limits::heap_level;
 use distribkv_env::os::usage::Usage;
 use distribkv_env::os::{cgroup, heap};
 use distribkv_shard::tables::MemoryBudget;
@@ -81,16 +81,16 @@ pub fn trim_when_due(settings: &Settings) {
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
 }
 
-/// Shrinks the caches when the heap nears the node's memory, and an eighth later holds busy tenants back.
-/// Resumes huge pages when the heap has grown, except on a small node.
+/// Reports the size of the heap to the budget. Resumes huge pages when it has grown, except on a small node.
 pub fn follow_growth(cores: u32, budget: MemoryBudget) {
     let MemoryPlan { is_small, heap_short, heap_full, .. } = budget.plan;
     let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
             let mut bytes = measure();
+            let keyspaces = budget.heap.keyspaces().load(Ordering::Relaxed);
             // 0: the kernel does not report the size.
-            if !is_small && (bytes == 0 || bytes as u64 > small_heap_bytes(cores)) {
+            if !is_small && (bytes == 0 || bytes as u64 > small_heap_bytes(cores, keyspaces)) {
                 heap::resume_huge_pages();
             }
             // Kept memory goes first.
@@ -98,9 +98,7 @@ pub fn follow_growth(cores: u32, budget: MemoryBudget) {
                 heap::trim();
                 bytes = measure();
             }
-            budget.follow_process(bytes, heap_short);
-            budget.set_heap_full(bytes > heap_full);
-            heap_level::set_full(bytes > heap_full);
+            budget.follow_heap(bytes);
             let until_full =
                 Duration::from_millis((heap_full.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
             thread::sleep(until_full.clamp(FULL_CHECK_INTERVAL, TRIM_CHECK_INTERVAL));
@@ -110,10 +108,10 @@ pub fn follow_growth(cores: u32, budget: MemoryBudget) {
     drop(thread::Builder::new().name("heap-limit".into()).spawn(check));
 }
 
-fn small_heap_bytes(cores: u32) -> u64 {
+fn small_heap_bytes(cores: u32, keyspaces: usize) -> u64 {
     SMALL_HEAP_BYTES
         + u64::from(cores) * SMALL_HEAP_BYTES_PER_CORE
-        + heap_level::keyspaces() as u64 * SMALL_HEAP_BYTES_PER_KEYSPACE
+        + keyspaces as u64 * SMALL_HEAP_BYTES_PER_KEYSPACE
 }
 
 /// If the settings ask for a prefaulted heap: resumes huge pages, and prefaults it in the background if there

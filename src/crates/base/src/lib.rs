@@ -8,7 +8,7 @@
 //! | [`http2`] | frames and HPACK |
 //! | [`input`] | parsers of addresses, durations and paths |
 //! | [`size`] | sizes in texts for people |
-//! | [`memory`] | the limits that follow from the memory of a node |
+//! | [`memory`], [`heap`] | the limits that follow from the memory of a node; the pressure on its heap |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | `level` | the levels of finalization, and their features |
 //! | `sentences` | the texts by which a Clerk recognizes refusals |
@@ -17,6 +17,7 @@
 //! This crate is internal to distribKV, and may change in any release.
 
 pub mod codec;
+pub mod heap;
 pub mod http2;
 pub mod ids;
 pub mod input;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribkv_base::heap::HeapGauge;
 use distribkv_base::ids::CoreId;
 use distribkv_client::tls::{Expiry, NodeTls};
 use distribkv_env::Env;
@@ -77,7 +78,8 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Some limits contradict each other.
     #[must_use]
     pub fn with_access(env: E, store: S, options: EdgeOptions, access: Arc<NodeAccess>) -> Self {
-        Self::with_memory(env, store, options, access, ClientMemory::of_options(&options))
+        let memory = ClientMemory::of_options(&options, &HeapGauge::default());
+        Self::with_memory(env, store, options, access, memory)
     }
 
     /// Like [`Self::with_access`], and shares the memory for clients with the other cores of a node.

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distribkv_base::ids::{Revision, ShardId};
@@ -21,7 +22,6 @@ use super::Edge;
 use super::keyspace_ports::Ports;
 use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
-use crate::limits::heap_level;
 use crate::limits::meter::Meter;
 use crate::scope::Scope;
 use crate::scope::binding::{Binding, Bindings, CLOSE_TIMEOUT, Choice, Selected};
@@ -133,7 +133,8 @@ impl<E: Env, S: Store> Tenants<E, S> {
             let is_new = followed.as_ref().map_or(catalog.is_activated(), |it| it.is_replaced_by(&catalog));
             if is_new || retry_at.is_some_and(|at| at <= env.now()) {
                 followed = Some(Arc::clone(&catalog));
-                heap_level::set_keyspaces(catalog.keyspaces().all().len());
+                let keyspaces = catalog.keyspaces().all().len();
+                edge.scope().memory().heap.keyspaces().store(keyspaces, Ordering::Relaxed);
                 self.adopt(&catalog, env.now());
                 self.bindings.follow(&catalog, env);
                 let are_bound = self.ports.follow(edge, &catalog);

@@ -29,10 +29,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use distribkv_base::heap::{HeapGauge, HeapPressure};
 use distribkv_shard::share::Share;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::limits::heap_level;
 use crate::limits::pool::Allocation;
 
 /// The core's limit divided by this number is guaranteed to each connection.
@@ -74,14 +74,15 @@ struct Counter {
     uploads: Arc<Semaphore>,
     /// For a connection to a created keyspace: the bytes of that keyspace on this core.
     keyspace: Option<Rc<Counter>>,
+    heap: HeapGauge,
 }
 
 impl Counter {
-    fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>) -> Rc<Self> {
+    fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>, heap: HeapGauge) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
         let (excess, delayed, bytes_max) = (Cell::new(0), Cell::new(0), Cell::new(bytes_max));
-        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace })
+        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace, heap })
     }
 
     /// The bytes that count against every client.
@@ -130,14 +131,18 @@ impl CoreBudget {
     /// Creates the budget of a core.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { core: Counter::new(bytes_max, None), keyspace: None }
+        Self::of_node(bytes_max, HeapGauge::default())
+    }
+
+    pub(crate) fn of_node(bytes_max: usize, heap: HeapGauge) -> Self {
+        Self { core: Counter::new(bytes_max, None, heap), keyspace: None }
     }
 
     /// Creates the part of a created keyspace. Its uploads get half of the core's permits.
     pub(crate) fn of_keyspace(&self) -> Self {
         Self {
             core: Rc::clone(&self.core),
-            keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None)),
+            keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None, self.core.heap.clone())),
         }
     }
 
@@ -153,7 +158,8 @@ impl CoreBudget {
     /// Creates the budget of a new connection.
     #[must_use]
     pub fn connection(&self, bytes_max: usize) -> Budget {
-        Budget { connection: Counter::new(bytes_max, self.keyspace.clone()), core: Rc::clone(&self.core) }
+        let connection = Counter::new(bytes_max, self.keyspace.clone(), self.core.heap.clone());
+        Budget { connection, core: Rc::clone(&self.core) }
     }
 }
 
@@ -229,7 +235,11 @@ impl Budget {
     fn strains_heap(&self) -> bool {
         let keyspace = self.connection.keyspace.as_ref();
         keyspace.is_some_and(|own| own.reserved.get() > self.core.bytes_max.get() / 4)
-            && heap_level::is_full()
+            && self.heap().is(HeapPressure::Full)
+    }
+
+    pub(crate) fn heap(&self) -> &HeapGauge {
+        &self.core.heap
     }
 
     fn guarantees(&self, bytes: usize) -> bool {

@@ -8,7 +8,6 @@
 //! | [`budget`] | the bytes in flight of a connection, a keyspace and a core |
 //! | `backlog` | the bytes that are stuck in the connections of a keyspace |
 //! | `pool` | memory that all cores share |
-//! | `heap_level` | whether the heap is almost full |
 //! | `rate_limit`, `meter` | a keyspace's limits on calls and bytes a second; the counters of its work |
 //! | `snapshot_turns` | the order in which etcd snapshots run |
 //! | `per_keyspace` | the rate limiters and snapshot queues by keyspace |
@@ -26,8 +25,6 @@ use std::time::Duration;
 
 use distribkv_base::http2::frame::HEAD_BYTES;
 
-#[doc(hidden)]
-pub mod heap_level;
 mod per_keyspace;
 pub(crate) mod pool;
 pub mod budget;

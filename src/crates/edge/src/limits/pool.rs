@@ -19,10 +19,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use distribkv_base::heap::{HeapGauge, HeapPressure};
 use distribkv_shard::share::Share;
 use tokio::sync::oneshot;
-
-use crate::limits::heap_level;
 
 /// The shares of a connection and of its user or host.
 const SHARES: [Share; 2] = [Share::THREE_QUARTERS, Share::SEVEN_EIGHTHS];
@@ -50,6 +49,7 @@ struct PoolState {
     held: BTreeMap<Holder, usize>,
     /// In the order of their turns. Each belongs to an open call, or is removed soon.
     waiting: Vec<Waiting>,
+    heap: HeapGauge,
 }
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl PoolState {
     fn is_in_the_way(&self, client: &Holder) -> bool {
         matches!(client, Holder::Keyspace(_))
             && self.held.get(client).is_some_and(|held| *held > (self.free + self.used) / 4)
-            && (heap_level::is_full()
+            && (self.heap.is(HeapPressure::Full)
                 || self.waiting.iter().any(|next| next.holders[1] != *client && !next.sender.is_closed()))
     }
 
@@ -113,12 +113,13 @@ impl PoolState {
 }
 
 impl Pool {
-    pub(crate) fn new(bytes: usize) -> Self {
+    pub(crate) fn new(bytes: usize, heap: &HeapGauge) -> Self {
         Self(Arc::new(Mutex::new(PoolState {
             free: bytes,
             used: 0,
             held: BTreeMap::new(),
             waiting: Vec::new(),
+            heap: heap.clone(),
         })))
     }
 
@@ -227,7 +228,7 @@ mod tests {
 
     #[test]
     fn every_client_leaves_room_for_the_next() {
-        let pool = Pool::new(3200);
+        let pool = Pool::new(3200, &HeapGauge::default());
         let all =
             [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")].map(|(id, user)| filled(&pool, id, user));
         assert_eq!(all.each_ref().map(|allocation| allocation.bytes), [2400, 400, 0, 300, 75]);
@@ -237,8 +238,19 @@ mod tests {
     }
 
     #[test]
+    fn a_keyspace_with_a_quarter_gets_no_more_while_the_heap_is_full() {
+        let heap = HeapGauge::default();
+        let pool = Pool::new(400, &heap);
+        let (mut large, mut small) = (pool.open(1, Holder::Keyspace(1)), pool.open(2, Holder::Keyspace(2)));
+        heap.set(HeapPressure::Full);
+        assert!(large.try_grow(101) && !large.try_grow(1) && small.try_grow(1));
+        heap.set(HeapPressure::Short);
+        assert!(large.try_grow(1));
+    }
+
+    #[test]
     fn a_waiting_client_delays_no_other() {
-        let (pool, mut context) = (Pool::new(400), Context::from_waker(Waker::noop()));
+        let (pool, mut context) = (Pool::new(400, &HeapGauge::default()), Context::from_waker(Waker::noop()));
         let mut first = filled(&pool, 1, "a");
         let (mut same, mut other) =
             (pool.open(1, Holder::User("a".into())), pool.open(2, Holder::Host(None)));

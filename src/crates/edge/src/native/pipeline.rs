@@ -29,6 +29,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use distribkv_base::heap::HeapPressure;
 use distribkv_base::ids::ClusterId;
 use distribkv_client::wire::v1;
 use distribkv_env::signal::Signal;
@@ -45,7 +46,6 @@ use crate::grpc::{CallError, Code, Guarded, RawMessage, Status, frame, guard};
 use crate::http2::Gone;
 use crate::keyspace::{PipelineOrder, Store};
 use crate::limits::budget::{Budget, Reservation};
-use crate::limits::heap_level;
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::scope::PolicyWait;
@@ -196,7 +196,7 @@ impl<O: PipelineOrder> PipelineState<O> {
             Ok(answered) => answer::operation(self.cluster, answered),
             Err(failure) => Err(Status::of_failure(&failure)),
         };
-        let lacks_memory = heap_level::is_full()
+        let lacks_memory = self.budget.heap().is(HeapPressure::Full)
             && (self.backlog.borrow().len() >= KEPT_ANSWERS_MIN || self.budget.is_overdrawn());
         if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
             // Not even a read is refused, because later operations may have been applied.
@@ -378,6 +378,7 @@ fn decode<E: Env, S: Store>(
 mod tests {
     use std::task::Waker;
 
+    use distribkv_base::heap::HeapGauge;
     use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
     use distribkv_shard::route::call::{Answered, Body, Failure, Request};
     use distribkv_state::kv::{KeyValue, QueryAnswer};
@@ -415,10 +416,9 @@ mod tests {
         }
     }
 
-    #[test]
-    fn encoded_answers_are_limited_while_the_client_does_not_read() {
-        let bytes_max = 4 * VALUE_BYTES;
-        let budget = CoreBudget::new(1 << 30).connection(1 << 30);
+    /// A stream that encodes answers up to `bytes_max`, and whose operations are all answered.
+    fn answered(bytes_max: usize, heap: &HeapGauge) -> PipelineState<AllAnswered> {
+        let budget = CoreBudget::of_node(1 << 30, heap.clone()).connection(1 << 30);
         let state = PipelineState {
             order: AllAnswered { next: Cell::new(0), value: vec![7; VALUE_BYTES].into() },
             cluster: ClusterId(1),
@@ -443,6 +443,27 @@ mod tests {
                 _reserved: budget.force_reserve(0),
             });
         }
+        state
+    }
+
+    #[test]
+    fn long_unread_answers_are_dropped_while_the_heap_is_full() {
+        for (level, expected) in
+            [(HeapPressure::Short, ANSWERS as usize - 1), (HeapPressure::Full, KEPT_ANSWERS_MIN)]
+        {
+            let heap = HeapGauge::default();
+            heap.set(level);
+            let state = answered(VALUE_BYTES, &heap);
+            state.collect(&mut Context::from_waker(Waker::noop()));
+            let kept = state.backlog.borrow().iter().filter(|(_, outcome)| outcome.is_ok()).count();
+            assert_eq!(kept, expected, "{level:?}");
+        }
+    }
+
+    #[test]
+    fn encoded_answers_are_limited_while_the_client_does_not_read() {
+        let bytes_max = 4 * VALUE_BYTES;
+        let state = answered(bytes_max, &HeapGauge::default());
         let mut context = Context::from_waker(Waker::noop());
         let mut taken = 0;
         loop {

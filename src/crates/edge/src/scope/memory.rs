@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use distribkv_base::heap::HeapGauge;
 use distribkv_base::memory::{EVENT_BYTES_MIN, IN_FLIGHT_BYTES_MIN, MemoryPlan};
 use distribkv_env::metrics::{Metric, Readings};
 
@@ -21,6 +22,7 @@ const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
 pub struct ClientMemory {
+    pub(crate) heap: HeapGauge,
     pub(crate) answers: Pool,
     pub(crate) long_calls: Pool,
     pub(crate) snapshots: Arc<SnapshotTurns>,
@@ -32,10 +34,11 @@ pub struct ClientMemory {
 }
 
 impl ClientMemory {
-    pub fn of_node(plan: &MemoryPlan, cores: usize) -> Self {
+    pub fn of_node(plan: &MemoryPlan, cores: usize, heap: &HeapGauge) -> Self {
         Self {
-            answers: Pool::new(plan.large_answers),
-            long_calls: Pool::new(plan.long_calls),
+            heap: heap.clone(),
+            answers: Pool::new(plan.large_answers, heap),
+            long_calls: Pool::new(plan.long_calls, heap),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
             core_bytes: (plan.in_flight / cores)
@@ -45,11 +48,12 @@ impl ClientMemory {
         }
     }
 
-    /// The limits of an edge that belongs to no node.
-    pub(crate) fn of_options(EdgeOptions { limits, etcd, .. }: &EdgeOptions) -> Self {
+    /// The limits of an edge that has no plan.
+    pub fn of_options(EdgeOptions { limits, etcd, .. }: &EdgeOptions, heap: &HeapGauge) -> Self {
         Self {
-            answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER)),
-            long_calls: Pool::new(etcd.watches.watcher_bytes_max),
+            heap: heap.clone(),
+            answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER), heap),
+            long_calls: Pool::new(etcd.watches.watcher_bytes_max, heap),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
             core_bytes: limits.core_bytes_max,
@@ -87,7 +91,7 @@ mod tests {
     #[test]
     fn the_limits_follow_from_the_memory() {
         let mebibytes = |memory: u64, cores| {
-            let memory = ClientMemory::of_node(&MemoryPlan::new(memory, 0), cores);
+            let memory = ClientMemory::of_node(&MemoryPlan::new(memory, 0), cores, &HeapGauge::default());
             let EdgeOptions { limits, etcd, .. } = memory.limit(EdgeOptions {
                 limits: EdgeLimits::DEFAULT,
                 kv_limits: distribkv_state::kv::Limits::DEFAULT,

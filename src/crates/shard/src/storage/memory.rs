@@ -11,8 +11,9 @@
 //! applies.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use distribkv_base::heap::{HeapGauge, HeapPressure};
 use distribkv_base::ids::CoreId;
 use distribkv_base::memory::{
     BULK_BYTES_MIN, CACHE_BYTES_MIN, LEASE_BYTES_MIN, LOG_QUEUE_BYTES_MIN, MemoryPlan,
@@ -37,13 +38,14 @@ const FULL_LOG_BYTES: usize = 64 << 20;
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
 /// A core keeps heads only if it has this much memory for each key. About a quarter of them fit then.
 const BYTES_FOR_HEAD_MIN: u64 = 10;
-/// At each measurement of the process, the caches regain this fraction of its room.
+/// At each measurement of the heap, the caches regain this fraction of its room.
 const REGROWTH_DIVISOR: usize = 16;
 
 /// The budget of a node, shared by its cores.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     pub plan: MemoryPlan,
+    pub heap: HeapGauge,
     /// The use of each core.
     used: Arc<[AtomicUsize]>,
     /// The parts of it that leases, and the waits for keys take.
@@ -53,7 +55,6 @@ pub struct MemoryBudget {
     answer_excess: Arc<AtomicUsize>,
     /// The part that the caches leave to the rest of the process.
     withheld: Arc<AtomicUsize>,
-    pub(super) is_heap_full: Arc<AtomicBool>,
     unflushed: Arc<Unflushed>,
     /// See [`Self::fix_head_memory`]. `usize::MAX`: it is not fixed.
     for_heads: Arc<AtomicUsize>,
@@ -65,13 +66,13 @@ impl MemoryBudget {
         let zeros = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
         Self {
             plan,
+            heap: HeapGauge::default(),
             used: zeros(),
             leases: zeros(),
             waiters: zeros(),
             unflushed: Arc::new(Unflushed::new(plan.unflushed)),
             answer_excess: Arc::default(),
             withheld: Arc::default(),
-            is_heap_full: Arc::default(),
             for_heads: Arc::new(usize::MAX.into()),
         }
     }
@@ -82,23 +83,22 @@ impl MemoryBudget {
         self.for_heads.store(bytes, Ordering::Relaxed);
     }
 
-    /// Shrinks the caches by the excess of the process over its limit, or lets them grow back into the room.
+    /// Sets the pressure of a heap of this size. The caches shrink by its excess, or grow back into its room.
     #[doc(hidden)]
-    pub fn follow_process(&self, process_bytes: usize, process_bytes_max: usize) {
+    pub fn follow_heap(&self, heap_bytes: usize) {
+        let MemoryPlan { data, heap_short, heap_full, .. } = self.plan;
         let before = self.withheld.load(Ordering::Relaxed);
-        let withheld = if process_bytes > process_bytes_max {
-            let used: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-            before.max(self.plan.data.saturating_sub(used) + process_bytes - process_bytes_max)
+        let withheld = if heap_bytes > heap_short {
+            before.max(data.saturating_sub(sum(&self.used)) + heap_bytes - heap_short)
         } else {
-            before.saturating_sub((process_bytes_max - process_bytes) / REGROWTH_DIVISOR)
+            before.saturating_sub((heap_short - heap_bytes) / REGROWTH_DIVISOR)
         };
-        self.withheld.store(withheld.min(self.plan.data), Ordering::Relaxed);
-    }
-
-    /// Keeps further values out of the caches while the heap is almost full.
-    #[doc(hidden)]
-    pub fn set_heap_full(&self, is_full: bool) {
-        self.is_heap_full.store(is_full, Ordering::Relaxed);
+        self.withheld.store(withheld.min(data), Ordering::Relaxed);
+        self.heap.set(match withheld {
+            0 => HeapPressure::Normal,
+            _ if heap_bytes > heap_full => HeapPressure::Full,
+            _ => HeapPressure::Short,
+        });
     }
 
     /// Reduces a size for each core, so that its sum over the cores with data is at most that of eight.
@@ -137,17 +137,19 @@ impl MemoryBudget {
     /// Gives the waits for keys on a core the memory that the other cores leave.
     fn share_waiters(&self, own: &WaiterMemory, core: CoreId) {
         self.waiters[core.0 as usize].store(own.bytes.get(), Ordering::Relaxed);
-        let total: usize = self.waiters.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
-        own.bytes_max.set(self.plan.waits_for_keys.saturating_sub(total - own.bytes.get()));
+        own.bytes_max.set(self.plan.waits_for_keys.saturating_sub(sum(&self.waiters) - own.bytes.get()));
     }
 
     /// Publishes the use of a core. Returns the most that it may use.
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
-        let total: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
         let bytes = self.plan.data - self.withheld.load(Ordering::Relaxed);
-        bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
+        bytes.saturating_sub(sum(&self.used).saturating_sub(used)).max(bytes / self.used.len())
     }
+}
+
+fn sum(of_cores: &[AtomicUsize]) -> usize {
+    of_cores.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
 }
 
 /// The limits of one core, in bytes.
@@ -181,15 +183,14 @@ impl CoreMemory {
     /// Whether the caches have to give way.
     pub(super) fn is_short(&self) -> bool {
         self.budget.as_ref().is_some_and(|budget| {
-            budget.withheld.load(Ordering::Relaxed) > 0 || budget.unflushed.cache_bytes_max().is_some()
+            budget.heap.is(HeapPressure::Short) || budget.unflushed.cache_bytes_max().is_some()
         })
     }
 
     /// Whether the cores together use more than the budget.
     pub(super) fn is_exceeded(&self) -> bool {
         self.budget.as_ref().is_some_and(|budget| {
-            let used: usize = budget.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-            used + budget.withheld.load(Ordering::Relaxed) > budget.plan.data
+            sum(&budget.used) + budget.withheld.load(Ordering::Relaxed) > budget.plan.data
                 || budget.unflushed.cache_bytes_max() == Some(0)
         })
     }
@@ -246,7 +247,7 @@ impl CoreMemory {
         });
         budget.share_waiters(waiters, config.core());
         let mut used = share_entries(groups, limits.entries, config, now) + waiters.bytes.get();
-        if budget.withheld.load(Ordering::Relaxed) > 0 {
+        if budget.heap.is(HeapPressure::Short) {
             // A follower's unapplied entries have no limit of their own, and the log has them too.
             for group in groups.iter_mut() {
                 group.raft.evict_unapplied();
@@ -329,7 +330,7 @@ fn share_entries<E: Env>(
 fn share_leases<E: Env>(groups: &mut [GroupWork<'_, E>], budget: &MemoryBudget, core: CoreId) {
     let of_core = groups.iter().map(|it| it.state.lease_bytes()).sum();
     budget.leases[core.0 as usize].store(of_core, Ordering::Relaxed);
-    let total: usize = budget.leases.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
+    let total = sum(&budget.leases);
     for group in groups {
         let left = budget.plan.leases.saturating_sub(total - group.state.lease_bytes());
         group.storage.lease_bytes_max = Share::THREE_QUARTERS.of(left).max(LEASE_BYTES_MIN);
@@ -388,12 +389,18 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_shrinks_by_the_excess_of_the_process_and_grows_back() {
+    fn the_budget_shrinks_by_the_excess_of_the_heap_and_grows_back() {
         let budget = MemoryBudget::new(MemoryPlan::new(2000, 0), 1);
-        assert_eq!(budget.claim(CoreId(0), 800), 1000);
-        for (process_bytes, expected) in [(1600, 700), (1600, 700), (1340, 710), (9000, 0)] {
-            budget.follow_process(process_bytes, 1500);
-            assert_eq!(budget.claim(CoreId(0), 800), expected);
-        }
+        let follow = |heap_bytes| {
+            budget.follow_heap(heap_bytes);
+            let levels = [HeapPressure::Short, HeapPressure::Full].map(|level| budget.heap.is(level));
+            (budget.claim(CoreId(0), 800), levels)
+        };
+        assert_eq!(follow(1250), (1000, [false, false]));
+        assert_eq!(follow(1350), (700, [true, false]));
+        assert_eq!(follow(1350), (700, [true, false]));
+        assert_eq!(follow(1090), (710, [true, false]));
+        assert_eq!(follow(budget.plan.heap_full + 1), (0, [true, true]));
+        assert_eq!(follow(0), (78, [true, false]));
     }
 }

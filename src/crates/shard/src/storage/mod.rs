@@ -272,7 +272,7 @@ impl<E: Env> Storage<E> {
     }
 
     pub(crate) fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
-        self.shared.cache.borrow_mut().is_heap_full = budget.is_heap_full.clone();
+        self.shared.cache.borrow_mut().heap = budget.heap.clone();
         self.memory.borrow_mut().set_budget(budget, cache_bytes);
         // The replay of the log begins before the first check.
         self.memory.borrow().charge(&mut self.shared.replicas.borrow_mut().groups(), &self.shared.config);
