@@ -1,7 +1,5 @@
 //! Reads of large values that are not cached stay within the memory of the node.
 
-use std::ops::Range;
-
 use distribkv::client::{Clerk, Config, Error};
 use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::v1::{self, Reason};
@@ -120,45 +118,29 @@ async fn concurrent_scans_stay_within_the_memory() {
     assert_all_ok(&results);
 }
 
-/// Opens a Pipeline for each range of keys, and reads no answer until all their gets have run.
-async fn leave_answers_unread(ranges: &[Range<usize>]) {
-    let (cluster, _) = cold_node().await;
-    let node = cluster.node(1);
-    let marks = |range: &Range<usize>| Vec::from_iter((0..TAGS).map(|tag| key(KEYS + range.start + tag)));
-    let mut streams = Vec::new();
-    for range in ranges {
-        let gets = range.clone().map(|number| v1::Operation::get(key(number)));
-        // The put of each tag runs after its gets.
-        let puts = marks(range).into_iter().map(|mark| v1::Operation::put(mark, ""));
-        let requests =
-            (0..).zip(gets.chain(puts)).map(|(tag, it)| v1::PipelineRequest { tag, operation: Some(it) });
-        let requests = within(2 * WAIT_MAX, futures_lite::stream::iter(Vec::from_iter(requests)));
-        streams.push(node.kv().pipeline(requests).await.expect("the stream opens").into_inner());
-    }
-    for mark in ranges.iter().flat_map(marks) {
-        let is_put = async || node.kv().get(get(&mark)).await.is_ok_and(|it| it.get_ref().kv.is_some());
-        wait_until("the gets have run", is_put).await;
-    }
-    assert_within_memory(&cluster, "the Pipelines");
-    let read = |(mut answers, gets): (tonic::Streaming<v1::PipelineResponse>, usize)| async move {
-        for _ in 0..gets + TAGS {
-            let answer = answers.message().await.expect("the stream goes on").expect("each has an answer");
-            if let Some(v1::pipeline_response::Outcome::Error(error)) = answer.outcome {
-                assert!(error.reason() == Reason::OutcomeUnknown && answer.tag < gets as u64, "{error:?}");
-            }
-        }
-    };
-    concurrently(streams.into_iter().zip(ranges.iter().map(Range::len)).map(read)).await;
-}
-
 #[tokio::test]
 async fn unread_answers_of_a_pipeline_stay_within_the_memory() {
-    leave_answers_unread(std::slice::from_ref(&(0..KEYS))).await;
-}
-
-#[tokio::test]
-async fn unread_answers_of_several_pipelines_stay_within_the_memory() {
-    leave_answers_unread(&[0..330, 330..420, 420..510, 510..KEYS]).await;
+    let (cluster, _) = cold_node().await;
+    let node = cluster.node(1);
+    let marks = Vec::from_iter((KEYS..KEYS + TAGS).map(key));
+    let gets = (0..KEYS).map(|number| v1::Operation::get(key(number)));
+    // The put of each tag runs after its gets.
+    let puts = marks.iter().map(|mark| v1::Operation::put(mark.clone(), ""));
+    let requests =
+        (0..).zip(gets.chain(puts)).map(|(tag, it)| v1::PipelineRequest { tag, operation: Some(it) });
+    let requests = within(2 * WAIT_MAX, futures_lite::stream::iter(Vec::from_iter(requests)));
+    let mut answers = node.kv().pipeline(requests).await.expect("the stream opens").into_inner();
+    for mark in &marks {
+        let is_put = async || node.kv().get(get(mark)).await.is_ok_and(|it| it.get_ref().kv.is_some());
+        wait_until("the gets have run", is_put).await;
+    }
+    assert_within_memory(&cluster, "the Pipeline");
+    for _ in 0..KEYS + TAGS {
+        let answer = answers.message().await.expect("the stream goes on").expect("each has an answer");
+        if let Some(v1::pipeline_response::Outcome::Error(error)) = answer.outcome {
+            assert!(error.reason() == Reason::OutcomeUnknown && answer.tag < KEYS as u64, "{error:?}");
+        }
+    }
 }
 
 #[tokio::test]

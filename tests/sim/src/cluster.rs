@@ -19,6 +19,7 @@ mod keyspaces;
 mod links;
 mod members;
 mod placement;
+mod pressure;
 mod site;
 
 use std::cell::{Cell, OnceCell, RefCell};

@@ -16,7 +16,9 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::{shard_batch, status};
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::watch::WatchLimits;
-use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
+use distribkv_edge::{
+    ClientInfo, ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services,
+};
 use distribkv_env::Env as _;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_state::auth::{Mode, Secret};
@@ -154,11 +156,13 @@ impl Edges {
             etcd: EtcdOptions { election_timeout: config.election, watches, ..EtcdOptions::DEFAULT },
             services: Services::All,
         };
+        let heap = self.cluster.budget(node).heap;
         let mut cores = Vec::new();
         for core in 0..config.cores as usize {
             let (runner, ..) = self.cluster.runner_at(node, core)?;
             let (env, store) = self.cluster.store(EdgeCore { node, core })?;
-            let edge = Edge::with_access(env.clone(), store.clone(), options, Arc::clone(&access));
+            let memory = ClientMemory::of_options(&options, &heap);
+            let edge = Edge::with_memory(env.clone(), store.clone(), options, Arc::clone(&access), memory);
             if self.follows.keyspaces {
                 env.spawn(edge.clone().serve_keyspaces(KeyspacePorts::default()));
             }

@@ -3,6 +3,7 @@
 mod damaged_logs;
 mod disk_full;
 mod failover;
+mod full_heap;
 mod groups;
 mod health;
 mod identity;
