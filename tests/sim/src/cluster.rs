@@ -184,6 +184,7 @@ struct Inner {
     earlier_layouts: Cell<u64>,
     finalizing: Cell<Finalizing>,
     head_room: Cell<heads::HeadRoom>,
+    varies_pressure: Cell<bool>,
     short_slice: Cell<Option<Duration>>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
@@ -249,6 +250,7 @@ impl Cluster {
                 earlier_layouts: Cell::new(0),
                 finalizing: Cell::default(),
                 head_room: Cell::default(),
+                varies_pressure: Cell::new(false),
                 short_slice: Cell::default(),
                 nodes,
                 observer,
@@ -687,6 +689,7 @@ impl Cluster {
         config.can_finalize = self.inner.finalizing.get() != Finalizing::Never;
         config.finalizes_new_cluster = self.inner.finalizing.get() == Finalizing::AtFounding;
         self.limit_heads(&env, &config.budget);
+        self.start_pressure(&env, &config.budget);
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
         let (store, identity) = open_identity(&env, &config).await?;

@@ -41,6 +41,9 @@ pub struct Mode {
     /// Give each node another room for heads, which changes while it runs.
     #[arg(long, conflicts_with = "storage")]
     heads: bool,
+    /// Change the pressure on the heap of each node while it runs.
+    #[arg(long, conflicts_with = "lasting")]
+    pressure: bool,
     /// Run the clients of the etcd keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
@@ -94,6 +97,7 @@ impl Mode {
             has_archive: self.archive,
             has_many_shards: self.many_shards,
             has_heads: self.heads,
+            has_pressure: self.pressure,
             uses_keyspace: self.keyspace,
             has_tenants: self.tenants,
             has_mirrors: self.mirrors,
@@ -146,6 +150,7 @@ impl fmt::Display for Mode {
             (self.full_disks, "full-disks"),
             (self.many_shards, "many-shards"),
             (self.heads, "heads"),
+            (self.pressure, "pressure"),
             (self.crowd, "crowd"),
             (self.batches, "batches"),
             (self.streams, "streams"),

@@ -62,6 +62,8 @@ pub struct Options {
     pub has_many_shards: bool,
     /// Whether each node has another room for heads. Otherwise none has any.
     pub has_heads: bool,
+    /// Whether the pressure on the heap of each node changes. Otherwise there is none.
+    pub has_pressure: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
     pub uses_keyspace: bool,
     /// Whether operators create, restore and delete keyspaces while clients use them.
@@ -243,6 +245,7 @@ fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster
     let cluster = Cluster::with_spares(world, config, spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
     cluster.set_head_room(if options.has_heads { HeadRoom::Varying } else { HeadRoom::Nothing });
+    cluster.set_varying_pressure(options.has_pressure);
     if options.has_archive {
         cluster.expect_archivers();
     }

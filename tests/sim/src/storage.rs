@@ -44,7 +44,7 @@ const SHRINK_TIME_MAX: Duration = Duration::from_secs(40);
 /// The result of a step, or the description of a failed check.
 pub type Checked<T = ()> = Result<T, String>;
 
-/// Runs one seed. Of the options, only the planted bug and the text of the trace apply.
+/// Runs one seed. Of the options, only the planted bug, the pressure and the text of the trace apply.
 ///
 /// # Errors
 /// The first failure found. The same seed and options reproduce it.
@@ -54,6 +54,7 @@ pub fn run(seed: u64, options: &Options) -> Checked<Report> {
     let world = World::new(config);
     let mut random = world.random(0x7374_6f72);
     let cluster = Cluster::new(&world, draw_cluster(&mut random, options));
+    cluster.set_varying_pressure(options.has_pressure);
     let faults = Faults::new(&world);
     let mut readers = SlowReaders::new(&world);
     let mut driver = Driver::start(Scenario { world, cluster })?;

@@ -148,6 +148,12 @@ fn runs_with_heads_are_correct() {
 }
 
 #[test]
+fn runs_with_pressure_on_the_heap_are_correct() {
+    run_seeds("--pressure", 0..20, &[LeaderChanged]);
+    run_seeds("--pressure --storage", 0..4, &[]);
+}
+
+#[test]
 fn runs_with_many_shards_are_correct() {
     run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
