@@ -22,6 +22,7 @@ pub struct HeapGauge(Arc<Readings>);
 struct Readings {
     pressure: AtomicU8,
     keyspaces: AtomicUsize,
+    unread_bytes: AtomicUsize,
 }
 
 impl HeapGauge {
@@ -39,5 +40,29 @@ impl HeapGauge {
     #[must_use]
     pub fn keyspaces(&self) -> &AtomicUsize {
         &self.0.keyspaces
+    }
+
+    #[must_use]
+    pub fn unread_bytes(&self) -> usize {
+        self.0.unread_bytes.load(Relaxed)
+    }
+
+    /// Counts an answer that waits for its client. It keeps its values even if the cache evicts them.
+    #[must_use]
+    pub fn count_unread(&self, bytes: usize) -> UnreadBytes {
+        self.0.unread_bytes.fetch_add(bytes, Relaxed);
+        UnreadBytes { heap: self.clone(), bytes }
+    }
+}
+
+/// Bytes that count as unread until this value is dropped.
+pub struct UnreadBytes {
+    heap: HeapGauge,
+    bytes: usize,
+}
+
+impl Drop for UnreadBytes {
+    fn drop(&mut self) {
+        self.heap.0.unread_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }

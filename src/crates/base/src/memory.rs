@@ -30,6 +30,8 @@ pub struct MemoryPlan {
     pub leases: usize,
     pub waits_for_keys: usize,
     pub stored_answers: usize,
+    /// The most that the caches leave to unread answers. These may share one value, and then take far less.
+    pub unread_answers: usize,
     /// The indexes of small blocks. Larger shards write large blocks.
     pub small_indexes: usize,
     /// For one core: its event windows, and the views of its pinned readers.
@@ -76,6 +78,7 @@ impl MemoryPlan {
             leases: data / 2,
             waits_for_keys: data / 8,
             stored_answers: data / 8,
+            unread_answers: data / 4,
             small_indexes: data / 8,
             event_windows: data / 8,
             views: (data / 2).max(128 << 20),

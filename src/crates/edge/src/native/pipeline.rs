@@ -16,7 +16,7 @@
 //!   its flow control window.
 //! - Encoded answers are limited as well while the client does not read. Further ones wait in their
 //!   original form, which needs no copy if the value is on this node. They still pin their values, so the
-//!   long ones are dropped while the heap is almost full.
+//!   long ones count against the caches, and are dropped while the heap is almost full.
 //! - The stream ends after every operation that was read is answered. UNAVAILABLE at its end therefore
 //!   applies to the operations that were not read. If the client does not read its answers, the stream ends
 //!   earlier, with a status that makes no statement about any operation.
@@ -29,7 +29,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use distribkv_base::heap::HeapPressure;
+use distribkv_base::heap::{HeapPressure, UnreadBytes};
 use distribkv_base::ids::ClusterId;
 use distribkv_client::wire::v1;
 use distribkv_env::signal::Signal;
@@ -115,6 +115,9 @@ async fn run<E: Env, O: PipelineOrder>(
     .await
 }
 
+/// The number of an operation, and its outcome.
+type Answer = (u64, Result<v1::OperationResult, Status>);
+
 /// The shared state of reader and writer: operations in progress, encoded answers and their sizes.
 struct PipelineState<O> {
     order: O,
@@ -126,7 +129,7 @@ struct PipelineState<O> {
     budget: Budget,
     out: RefCell<BytesMut>,
     /// The answers that wait for room in `out`. Their operations count as unanswered.
-    backlog: RefCell<VecDeque<(u64, Result<v1::OperationResult, Status>)>>,
+    backlog: RefCell<VecDeque<(Answer, Option<UnreadBytes>)>>,
     /// The unanswered operations, by the number of their submission.
     operations: RefCell<Slab<Operation>>,
     bytes: Cell<usize>,
@@ -174,11 +177,13 @@ impl<O: PipelineOrder> PipelineState<O> {
             self.is_full.set(self.out.borrow().len() >= self.bytes_max);
             if self.is_full.get() {
                 while let Some(answer) = self.next_answer(context) {
-                    self.backlog.borrow_mut().push_back(answer);
+                    let bytes = answer.1.as_ref().map_or(0, |result| result.encoded_len());
+                    let unread = (bytes > ANSWER_BYTES_SHORT).then(|| self.budget.heap().count_unread(bytes));
+                    self.backlog.borrow_mut().push_back((answer, unread));
                 }
                 return;
             }
-            let waiting = self.backlog.borrow_mut().pop_front();
+            let waiting = self.backlog.borrow_mut().pop_front().map(|(answer, _)| answer);
             let Some((number, outcome)) = waiting.or_else(|| self.next_answer(context)) else { return };
             let number = usize::try_from(number).expect("the number was assigned in begin()");
             let operation = self.operations.borrow_mut().try_remove(number);
@@ -189,8 +194,7 @@ impl<O: PipelineOrder> PipelineState<O> {
         }
     }
 
-    /// The next answer of the store, with the number of its operation.
-    fn next_answer(&self, context: &mut Context<'_>) -> Option<(u64, Result<v1::OperationResult, Status>)> {
+    fn next_answer(&self, context: &mut Context<'_>) -> Option<Answer> {
         let Poll::Ready((number, outcome)) = self.order.poll_answer(context) else { return None };
         let outcome = match outcome {
             Ok(answered) => answer::operation(self.cluster, answered),
@@ -447,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn long_unread_answers_are_dropped_while_the_heap_is_full() {
+    fn long_unread_answers_are_counted_and_dropped_while_the_heap_is_full() {
         for (level, expected) in
             [(HeapPressure::Short, ANSWERS as usize - 1), (HeapPressure::Full, KEPT_ANSWERS_MIN)]
         {
@@ -455,8 +459,14 @@ mod tests {
             heap.set(level);
             let state = answered(VALUE_BYTES, &heap);
             state.collect(&mut Context::from_waker(Waker::noop()));
-            let kept = state.backlog.borrow().iter().filter(|(_, outcome)| outcome.is_ok()).count();
+            let kept = state.backlog.borrow().iter().filter(|((_, outcome), _)| outcome.is_ok()).count();
             assert_eq!(kept, expected, "{level:?}");
+            assert!(
+                (kept * VALUE_BYTES..(kept + 1) * VALUE_BYTES).contains(&heap.unread_bytes()),
+                "{heap:?}"
+            );
+            drop(state);
+            assert_eq!(heap.unread_bytes(), 0);
         }
     }
 

@@ -140,10 +140,16 @@ impl MemoryBudget {
         own.bytes_max.set(self.plan.waits_for_keys.saturating_sub(sum(&self.waiters) - own.bytes.get()));
     }
 
+    /// The budget without the part that the rest of the process needs. The heap includes the unread answers.
+    fn available(&self) -> usize {
+        let unread = self.heap.unread_bytes().min(self.plan.unread_answers);
+        self.plan.data - self.withheld.load(Ordering::Relaxed).max(unread)
+    }
+
     /// Publishes the use of a core. Returns the most that it may use.
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
-        let bytes = self.plan.data - self.withheld.load(Ordering::Relaxed);
+        let bytes = self.available();
         bytes.saturating_sub(sum(&self.used).saturating_sub(used)).max(bytes / self.used.len())
     }
 }
@@ -190,8 +196,7 @@ impl CoreMemory {
     /// Whether the cores together use more than the budget.
     pub(super) fn is_exceeded(&self) -> bool {
         self.budget.as_ref().is_some_and(|budget| {
-            sum(&budget.used) + budget.withheld.load(Ordering::Relaxed) > budget.plan.data
-                || budget.unflushed.cache_bytes_max() == Some(0)
+            sum(&budget.used) > budget.available() || budget.unflushed.cache_bytes_max() == Some(0)
         })
     }
 
@@ -361,6 +366,15 @@ mod tests {
         assert_eq!(budget.claim(CoreId(0), 900), 900);
         assert_eq!(budget.claim(CoreId(1), 400), 500);
         assert_eq!(budget.claim(CoreId(0), 900), 600);
+    }
+
+    #[test]
+    fn unread_answers_take_up_to_a_quarter_of_the_budget() {
+        let budget = MemoryBudget::new(MemoryPlan::new(2000, 0), 1);
+        for (unread_bytes, expected) in [(100, 900), (5000, 750), (0, 1000)] {
+            let _unread = budget.heap.count_unread(unread_bytes);
+            assert_eq!(budget.claim(CoreId(0), 800), expected);
+        }
     }
 
     /// The sums in MiB over the busy cores of 64: memtables, bulk deletes, entries, the least windows and
