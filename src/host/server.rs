@@ -19,6 +19,8 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_client::tls::NodeTls;
+use distribkv_cluster::admission::PeerSettings;
+use distribkv_cluster::members::Start;
 use distribkv_edge::access::{NodeAccess, create_root};
 use distribkv_edge::connection::accept::Listeners;
 use distribkv_edge::connection::moves::Passage;
@@ -27,9 +29,6 @@ use distribkv_edge::scope::port::Port;
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
 use distribkv_env::executor::{CorePlacement, CoreThread, ExecutorOptions, start_executor};
-
-use distribkv_cluster::admission::PeerSettings;
-use distribkv_cluster::members::Start;
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};

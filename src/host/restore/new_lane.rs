@@ -196,7 +196,7 @@ pub(super) async fn write_snapshot<E: Env>(
     merge.mark(LiveValues::new(values.iter().map(|file| file.ids().start), u64::MAX));
     let runs = write(FileSink::new(env, dir, shard), shard, &mut merge, &read_block).await?;
     let (live_values, mut copies) =
-        (Rc::new(merge.take_live_values().expect("the merge was given live_values")), Vec::new());
+        (Rc::new(merge.take_live_values().expect("the merge was given its live values")), Vec::new());
     for inputs in joined_files(values, &live_values) {
         let id = TableId { shard, salt: env.random().max(1) };
         let mut merge = Merge::of_values(inputs, Some(Rc::clone(&live_values)), id);
