@@ -24,6 +24,8 @@ var nativeArchiveScenarios = []scenario{
 	{size: 20_000_000, followers: 2, memoryMiB: 4096, control: noArchiver, load: loadNativeBase, rows: []row{
 		{name: "native-archive-steady", title: "2,000 puts a second to # archived keys", cost: costP99,
 			moreCosts: []cost{costCPU}, run: steadyArchivedPuts},
+		{name: "native-archive-hour", title: "restore # archived keys and the puts of an hour", cost: costLongest,
+			moreCosts: []cost{costCPU, costPeak}, oursOnly: true, run: restoreHourOfPuts},
 		{name: "native-archive-saturated", title: "saturating puts to # archived keys", cost: costCPU,
 			moreCosts: []cost{costRate}, run: func(t *trial) (sample, error) {
 				return t.runLoad(t.cluster.urls(), t.nativeKeys()+" --workload put --timeout 60s", saturatedArchiveSpans)
@@ -91,6 +93,25 @@ func steadyArchivedPuts(t *trial) (sample, error) {
 	s.Note += fmt.Sprintf(", age up to %.1f s, %.2f archived bytes for a byte of a value, restored in %s", ageMax,
 		bytesPerSecond/nativePutRate/nativeValueBytes, formatTime(restored.Longest))
 	return s, err
+}
+
+// restoreHourOfPuts sends the steady row's puts of an hour at full speed, so its log has fewer, larger entries.
+func restoreHourOfPuts(t *trial) (sample, error) {
+	puts := min(t.size, int(time.Hour.Seconds())*nativePutRate)
+	flags := fmt.Sprintf("%s --keys %d --value-size %d", deepClerk, puts, nativeValueBytes)
+	if err := preload(flags)(t); err != nil {
+		return sample{}, err
+	}
+	a, end := &t.archive, time.Now()
+	isArchived := func() bool {
+		age := t.cluster.metric(a.metricsURL, "distribkv_archive_native_restorable_age_seconds")
+		return age < time.Since(end).Seconds()
+	}
+	if err := t.await(a.archiver, time.Second, isArchived); err != nil {
+		return sample{}, err
+	}
+	t.cluster.settle(t.ctx)
+	return t.restoreNativeKeys()
 }
 
 // replayNativePuts notes the CPU time that the node itself has taken for a put, with its log and its merges.
