@@ -194,7 +194,10 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         // access policy is not served even then.
         let is_stuck = self.service.kind() != GroupKind::System
             && self.storage.disk.is_short()
-            && self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Flush);
+            && matches!(
+                self.storage.may_apply(self.service.state(), &config.snapshots),
+                Err(Wait::Spill | Wait::Flush)
+            );
         (self.applying.is_replaying(self.service.state().applied()) && !is_stuck)
             .then_some(FailureKind::NotProposed)
     }

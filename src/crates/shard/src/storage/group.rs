@@ -92,7 +92,7 @@ pub(crate) struct GroupStorage<E: Env> {
 /// What the next entry of a group waits for. Of several reasons, the first one is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// A spill or a flush has to take its bulk deletes from the memtable.
+    /// A spill or a flush has to take its bulk deletes from the memtable. Only etcd keyspaces have those.
     Spill,
     /// Its memtable is full, or the node has no memory for the entry.
     Flush,
