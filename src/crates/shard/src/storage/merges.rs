@@ -313,7 +313,7 @@ impl Merges {
     /// Ends a job whose files are installed.
     pub(crate) fn succeeded(&mut self, salt: u64, live_values: Option<LiveValues>) {
         self.jobs.retain(|job| job.salt != salt);
-        // Only a full run has live values.
+        // Only a full merge finds the live values.
         if live_values.is_some() {
             self.postponed_at.set(None);
         }

@@ -2,7 +2,7 @@
 //! value files for large values.
 //!
 //! ```text
-//!  writes ─► memtable ─ freeze ─► flush ─┬─► newest run ─► merges ─► … ─► full run ─► marks ─┐
+//!  writes ─► memtable ─ freeze ─► flush ─┬─► newest run ─► merges ─► … ─► full run ─► live ──┐
 //!                                        └─► value file ─► collection ◄──────────────────────┘
 //!  reads  ─► memtables, then runs from newest to oldest, then the value by its id
 //! ```

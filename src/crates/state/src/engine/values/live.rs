@@ -30,7 +30,7 @@ pub struct LiveValues {
 }
 
 impl LiveValues {
-    /// No live values yet for the files with these first ids, which ascend.
+    /// No value is marked yet in the files with these first ids, which ascend.
     #[must_use]
     pub fn new(files: impl Iterator<Item = u64>, limit: u64) -> Self {
         Self { limit, words: BTreeMap::new(), files: files.map(|first| (first, Live::default())).collect() }
@@ -58,7 +58,7 @@ impl LiveValues {
         id >= self.limit || self.words.get(&(id / 64)).is_some_and(|word| word >> (id % 64) & 1 == 1)
     }
 
-    /// The live values of a file that covers these ids. `None` if the marks do not cover all of it.
+    /// The live values of a file that covers these ids. `None` if the merge has not seen all of them.
     #[must_use]
     pub fn live_in(&self, ids: &Range<u64>) -> Option<Live> {
         // A collection only joins files, so the file consists of whole earlier ones.
