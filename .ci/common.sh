@@ -9,8 +9,6 @@ export PATH=$tools/bin:$PATH:/usr/sbin:/sbin
 # A test that this machine cannot run fails; see tests/nodes/processes/skip.rs.
 export FAIL_ON_SKIP=${FAIL_ON_SKIP:-1}
 export RUSTC_WRAPPER=${RUSTC_WRAPPER-$PWD/.ci/rustc}
-# Lets the test programs take the unstable flag `--report-time`. No crate has this name, so the compiler stays stable.
-export RUSTC_BOOTSTRAP=report_time
 # The test programs that a plain `cargo test` leaves out.
 # shellcheck disable=SC2034 # The scripts use it.
 second_tier=(--test nodes --test disks --test worlds)
@@ -132,11 +130,10 @@ install_test_tools() {
 }
 
 # cargo_test ARGUMENTS: runs `cargo test`, appends its output to $log, and fails if no test has run. Only the log
-# has the time of each test.
+# gets the times of `.ci/timed-test`.
 cargo_test() {
-  local output=${log:?}.last times=(-Zunstable-options --report-time)
-  [[ " $* " == *" -- "* ]] || times=(-- "${times[@]}")
-  cargo test --locked "$@" "${times[@]}" 2>&1 | tee "$output" | tee -a "$log" | sed -uE 's/ <[0-9.]+s>$//' || {
+  local output=${log:?}.last
+  cargo test --locked "$@" 2>&1 | tee "$output" | tee -a "$log" | sed -uE 's/ <[0-9.]+s>$//' || {
     # A later test program may have pushed the reason far up.
     sed -n '/^failures:$/,/^test result:/p' "$output" | cut -c -300 | tail -n 150
     grep -A 3 ' panicked at ' "$output" | cut -c -600 | tail -n 20 || true
