@@ -14,7 +14,7 @@ function nodeCard(node) {
   }
   const { rate, p99 } = traffic([node]), { version, uptime_ms, totals } = node.summary;
   const facts = Object.entries({
-    "Leads": `${metric(node, "server_groups_led")} of ${metric(node, "server_groups")}`,
+    "Groups led": `${metric(node, "server_groups_led")} of ${metric(node, "server_groups")}`,
     "Requests/s": count(rate),
     "Latency p99": micros(p99),
     "Connections": exact(metric(node, "network_client_connections")),
