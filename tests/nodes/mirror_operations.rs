@@ -263,7 +263,8 @@ fn the_settings_are_archived_while_etcd_is_fenced() {
     let archiver = site.archiver("--snapshot-now");
     wait_for_line(&site, &archiver, "stored a backup of the native keys");
     site.run("put native v");
-    assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced", "stored an additional backup"]);
+    assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced"]);
+    site.wait_until_archived(&["native keys: 1 "]);
     site.kvctl("archive verify archive", 0, "ok ");
 }
 
