@@ -78,8 +78,8 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "shard",
         "raft log env env::metrics state::engine state::kv state::mvcc state::machine cluster::members \
-         cluster::config cluster::admission cluster shard::route shard::runner_config shard::calls shard::storage \
-         shard::storage::files shard::status shard::turn shard::replica shard::fair_queue",
+         cluster::config cluster::admission cluster shard::route shard::runner_config shard::calls \
+         shard::storage shard::storage::files shard::status shard::turn shard::replica shard::fair_queue",
     ),
     (
         "edge",
@@ -114,6 +114,7 @@ const DATA_TYPES: &[(&str, &str)] = &[
     ("shard::route::export", "state::engine::backup::BackupPart"),
     ("shard::route::groups", "log::Holdings"),
     ("cluster::place", "cluster::config::CLUSTER_NODES_MAX"),
+    ("cluster::place", "cluster::members::keyspace_number"),
 ];
 
 /// The layers inside `edge`, from the top. A module may use only those of later rows.

@@ -377,7 +377,7 @@ pub struct LocalArgs {
     /// Number of shards (Raft groups), fixed when the cluster is created.
     #[arg(long)]
     pub shards: Option<u32>,
-    /// Set of defaults for all nodes: dev, balanced, low-latency, throughput, lease-reads, or a settings file.
+    /// Defaults for all nodes: dev, balanced, low-latency, throughput, lease-reads, or a settings file.
     /// With every profile except dev, each node uses an equal share of the CPUs, and none is pinned.
     #[arg(long, value_name = "NAME|FILE", default_value = "dev")]
     pub profile: String,
