@@ -132,7 +132,8 @@ fn a_stop_without_the_last_writes_fails() {
 fn a_lost_damaged_or_foreign_object_fails_with_its_cause() {
     let (site, other) = (one_shard(), one_shard());
     let archiver = follow(&site, "");
-    let times = ["put a 1", "put b 2", "put c 3"].map(|script| archived(&site, script));
+    // The first time needs the object of `b`, which shows that no other write precedes it. That is not lost.
+    let times = ["put a 1", "put b 2", "put c 3", "put d 4"].map(|script| archived(&site, script));
     stop(&site, archiver);
     let archiver = follow(&other, "");
     archived(&other, "put a 1");
@@ -165,7 +166,7 @@ fn a_lost_damaged_or_foreign_object_fails_with_its_cause() {
         site.kvctl("archive verify archive", 1, "lost");
         fs::rename(&hidden, lost).expect("it exists");
     }
-    dry_run(&site, "", 0, "native keys: 3 ");
+    dry_run(&site, "", 0, "native keys: 4 ");
 
     let folder = last.parent().and_then(|it| it.parent()).expect("the folder of the timeline");
     let names = fs::read_dir(folder).expect("a folder").map(|it| it.expect("a name").path());
