@@ -91,7 +91,7 @@ fn a_time_undoes_a_delete_and_the_hosts_get_one_point() {
         site.kvctl(&format!("get {key}"), 0, value);
     }
     let left = site.json("ttl c")[0]["ttl_ms"].as_u64().expect("it expires");
-    assert!((1_700_000..1_800_000).contains(&left), "{left}");
+    assert!((1_700_000..=1_800_000).contains(&left), "{left}");
     // The archiver continues with the restored cluster.
     site.run("put e 5; put f 6");
     site.wait_until_archived(&["native keys: 6 with all writes"]);
