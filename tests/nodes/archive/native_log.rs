@@ -99,12 +99,23 @@ fn a_time_undoes_a_delete_and_the_hosts_get_one_point() {
 }
 
 #[test]
+fn the_entries_after_the_first_backup_are_held() {
+    let site = one_shard();
+    let archiver = site.archiver("");
+    site.runtime.block_on(archiver.wait_for_line("stored a backup of the native keys"));
+    archiver.signal("STOP");
+    site.run("put a 1; snapshot; put b 2; snapshot");
+    archiver.signal("CONT");
+    site.wait_until_archived(&["native keys: 2 with all writes"]);
+    assert!(!stop(&site, archiver).contains("gap"));
+}
+
+#[test]
 fn a_stop_stores_the_last_entries_and_a_start_continues_them() {
     let mut site = one_shard();
     let slow = || site.command("archive run archive --interval 1h --require-last-backup");
     let archiver = Process::start(slow());
     site.runtime.block_on(archiver.wait_for_line("stored a backup of the native keys"));
-    sleep(HOLD_DELAY);
     site.run("put a 1");
     stop(&site, archiver);
     dry_run(&site, "", 0, "native keys: 1 ");

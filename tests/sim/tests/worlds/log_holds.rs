@@ -35,7 +35,7 @@ fn report(scenario: &Scenario, stored: u64) {
     let hold = async move {
         LogArchive { env: &env, store: &store, deadline: env.now() + LONG }.hold("url", &[stored]).await
     };
-    assert!(matches!(scenario.world.run(process, LONG, hold), Ok(Ok(()))), "the hold is recorded");
+    assert!(matches!(scenario.world.run(process, LONG, hold), Ok(Ok(_))), "the hold is recorded");
     scenario.pass(Duration::from_secs(3));
 }
 

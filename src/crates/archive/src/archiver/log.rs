@@ -79,6 +79,8 @@ pub async fn keep_following(session: &Session<'_>) -> Result<Infallible, End> {
         sleep(archiver.config.interval.max(MARK_INTERVAL)).await;
     };
     retries.succeeded();
+    // The flush for a base would otherwise release the entries after it. `keep_holding` reports failures.
+    _ = task.hold(followers.iter().map(ShardFollower::releasable).collect()).await;
     let shards = async {
         let ended = try_join_all(followers.iter().map(|it| task.keep_copying(it))).await?;
         Ok(ended.into_iter().next().expect("a cluster has a shard"))
@@ -235,24 +237,23 @@ impl Task<'_> {
         Ok(())
     }
 
-    /// Reports the stored indexes when they have changed. Until the first report, the nodes hold nothing.
+    async fn hold(&self, stored: Vec<u64>) -> Result<(), Fault> {
+        let (cluster_id, url) = (self.session.timeline.0, reported_url(&self.objects.store.url_of("")));
+        Ok(self.client.hold_log(v1::HoldLogRequest { cluster_id, url, stored }).await?)
+    }
+
+    /// Reports the stored indexes when they have changed.
     async fn keep_holding(&self, followers: &[ShardFollower]) -> Result<Infallible, End> {
-        let (archiver, cluster_id) = (self.session.archiver, self.session.timeline.0);
-        let url = reported_url(&archiver.store.url_of(""));
         let mut retries = self.session.retries("holding the logs of the native keys", RETRY_DELAY_MAX);
         let releasable = || Vec::from_iter(followers.iter().map(ShardFollower::releasable));
         loop {
             let stored = releasable();
-            match self
-                .client
-                .hold_log(v1::HoldLogRequest { cluster_id, url: url.clone(), stored: stored.clone() })
-                .await
-            {
+            match self.hold(stored.clone()).await {
                 Ok(()) => {
                     retries.succeeded();
                     let _ = timeout(HOLD_INTERVAL, self.progress.wait_until(|| releasable() != stored)).await;
                 }
-                Err(error) => retries.report(&error.into()),
+                Err(fault) => retries.report(&fault),
             }
             sleep(MARK_INTERVAL).await;
         }

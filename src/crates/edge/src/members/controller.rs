@@ -12,14 +12,12 @@ use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
 use super::keyspace_admin::KeyspaceAdmin;
-use super::log_archive::HoldReader;
+use super::log_archive::{HoldReader, POLL_INTERVAL};
 use super::mover::Mover;
 use crate::keyspace::Store;
 
 pub(super) const LOG_TARGET: &str = "distribkv::edge::members";
 
-/// The pause between two reads of the local replica. Peers usually send a new catalog before that.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two steps of a change.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit of one step.

@@ -8,6 +8,7 @@
 //! Invariant: a hold ends an hour after its last report. Each node measures that time by itself, so no
 //! wall clock matters.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ use super::archivers::{ReportStore, decode, holds_key};
 use crate::grpc::Status;
 use crate::keyspace::Store;
 
+/// The pause between two reads of the local system group. Peers usually send a new catalog before that.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The archives with a hold. A further one replaces the oldest.
 const HOLDS_MAX: usize = 8;
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
@@ -88,10 +91,12 @@ impl<E: Env, S: Store> LogArchive<'_, E, S> {
     }
 
     /// Records that an archive has the entries of each shard up to an index, and needs the later ones.
-    pub async fn hold(&self, url: &str, stored: &[u64]) -> Result<(), Status> {
-        let serial = self.env.random();
+    /// Returns the time until the nodes know that this archive has a hold.
+    pub async fn hold(&self, url: &str, stored: &[u64]) -> Result<Duration, Status> {
+        let (serial, is_new) = (self.env.random(), Cell::new(false));
         let change = |holds: &mut Vec<Hold>| {
             let mut new = Hold { url: url.into(), serial, stored: stored.to_vec() };
+            is_new.set(holds.iter().all(|it| it.url != url));
             // Another process may have stored more in the same archive.
             for old in holds.extract_if(.., |it| it.url == url) {
                 for (index, old) in new.stored.iter_mut().zip(old.stored) {
@@ -102,7 +107,8 @@ impl<E: Env, S: Store> LogArchive<'_, E, S> {
             holds.drain(..holds.len().saturating_sub(HOLDS_MAX));
             true
         };
-        self.edit(change).await.map(drop)
+        self.edit(change).await?;
+        Ok(if is_new.get() { POLL_INTERVAL * 3 / 2 } else { Duration::ZERO })
     }
 
     /// Ends the hold of an archive. Returns whether it had one.

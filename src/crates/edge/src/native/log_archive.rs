@@ -69,7 +69,8 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
                 "the request must have this cluster's id, and an index for each shard",
             ));
         }
-        self.log_archive(self.deadline).hold(&url, &stored).await?;
+        let delay = self.log_archive(self.deadline).hold(&url, &stored).await?;
+        self.scope.env().sleep(delay).await;
         self.encode(&v1::HoldLogResponse {})
     }
 
