@@ -1,7 +1,7 @@
 //! The code of kvctl, the command-line client. This file runs a command, and sets the exit status.
 //!
-//! Imports point down, from this folder to [`commands`] to [`shared`]. A new command is a module in
-//! [`commands`], and names its keyspaces in [`selection`].
+//! Imports point down, from this folder to `commands` to `shared`. A new command is a module in
+//! `commands`, and names its keyspaces in `selection`.
 
 // The print macros panic if their stream cannot be written.
 #![deny(clippy::print_stderr, clippy::print_stdout)]

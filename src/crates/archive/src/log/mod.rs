@@ -7,7 +7,7 @@
 //! | [`follower`] | copies the log of one shard |
 //! | [`listing`] | what the names of a shard's objects show: chains, gaps and losses |
 //! | [`point`] | finds each shard's state at a time |
-//! | [`expiry`] | deletes what no base needs |
+//! | `expiry` | deletes what no base needs |
 //!
 //! Invariants:
 //! - A restored shard has the digest of its *mark*, a state that the cluster had. Otherwise the restore
