@@ -1,6 +1,6 @@
 //! The program `loadgen`, its results as JSON, and audited loads.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Instant;
@@ -20,8 +20,8 @@ pub static LOADGEN: LazyLock<PathBuf> =
 /// The profile and the features are those of `cargo test --workspace`, after which nothing is compiled here.
 /// `cargo build` would resolve the features without the dev-dependencies.
 fn build_loadgen() -> PathBuf {
-    let this = std::env::current_exe().expect("this test runs from a file");
-    let built = this.parent().and_then(|deps| deps.parent()).expect("cargo has a directory for a profile");
+    let server = Path::new(env!("CARGO_BIN_EXE_kvserver"));
+    let built = server.parent().expect("cargo has a directory for a profile");
     let (target, profile) = (built.parent().expect("cargo has a target directory"), built.file_name());
     let profile = match profile.and_then(|name| name.to_str()).expect("a profile has a name") {
         "debug" => "test",
