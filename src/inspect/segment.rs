@@ -1,6 +1,5 @@
 //! Reads the segments of a stopped node, with the scan that recovery uses too.
 
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
@@ -18,9 +17,9 @@ struct SegmentFile<'a, F: Files> {
 
 impl<F: Files> SegmentSource for SegmentFile<'_, F> {
     type Unreadable = Rc<io::Error>;
-    type Failure = Infallible;
+    type Failure = !;
 
-    async fn read(&self, at: u64, len: usize) -> Result<ReadBytes<Rc<io::Error>>, Infallible> {
+    async fn read(&self, at: u64, len: usize) -> Result<ReadBytes<Rc<io::Error>>, !> {
         Ok(self.files.read(self.file, at, len).map_err(Rc::new))
     }
 }

@@ -77,9 +77,11 @@ pub struct Args {
 
     /// The service to measure
     #[arg(long, value_enum, default_value_t = Target::Kv, help_heading = "Connection")]
-    #[arg(default_value_if("keyspace", clap::builder::ArgPredicate::IsPresent, "etcd"))]
-    #[arg(default_value_if("ttl", clap::builder::ArgPredicate::IsPresent, "clerk"))]
-    #[arg(default_value_if("workload", "increment", "clerk"))]
+    #[arg(default_value_ifs([
+        ("keyspace", clap::builder::ArgPredicate::IsPresent, "etcd"),
+        ("ttl", clap::builder::ArgPredicate::IsPresent, "clerk"),
+        ("workload", "increment".into(), "clerk"),
+    ]))]
     pub target: Target,
 
     /// The etcd keyspace of distribKV to use; implies --target etcd

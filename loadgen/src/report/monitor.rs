@@ -88,7 +88,7 @@ impl<'a> Monitor<'a> {
         let every = INTERVAL / frames;
         let mut ticks = interval_at(self.start + every, every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for tick in 1u32.. {
+        for tick in 1..u32::MAX {
             ticks.tick().await;
             // On a busy host the tick may be late, so the actual time is used.
             let elapsed_s = self.start.elapsed().as_secs_f64();

@@ -9,9 +9,9 @@ const HASH_BYTES: usize = 32;
 /// Reads both files.
 pub fn run(data: &[u8]) {
     let mut changed = VALID[..VALID.len() - HASH_BYTES].to_vec();
-    for change in data.chunks_exact(3) {
-        let offset = usize::from(u16::from_le_bytes([change[0], change[1]])) % changed.len();
-        changed[offset] = change[2];
+    for &[low, high, byte] in data.as_chunks().0 {
+        let offset = usize::from(u16::from_le_bytes([low, high])) % changed.len();
+        changed[offset] = byte;
     }
     read(data);
     let log = distribkv_edge::etcd_snapshot::RestoredLog::parse(data);

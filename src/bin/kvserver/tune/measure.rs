@@ -161,8 +161,8 @@ async fn measure<E: Env>(env: E, scratch: PathBuf, time: Duration) -> io::Result
 /// A buffer of random bytes, which no device can compress or deduplicate.
 fn random_buf<E: Env>(env: &E, len: usize) -> E::Buf {
     let mut buf = env.buf(len);
-    for word in buf.as_mut().chunks_exact_mut(8) {
-        word.copy_from_slice(&env.random().to_le_bytes());
+    for word in buf.as_mut().as_chunks_mut().0 {
+        *word = env.random().to_le_bytes();
     }
     buf
 }

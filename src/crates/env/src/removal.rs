@@ -81,7 +81,7 @@ impl Waiting {
         }
         let bytes = metadata.len().max(BYTES_MAX / FILES_MAX);
         let has_room = |waiting: u64| waiting.checked_add(bytes).filter(|sum| *sum <= BYTES_MAX);
-        BYTES_WAITING.fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_room).ok()?;
+        BYTES_WAITING.try_update(Ordering::Relaxed, Ordering::Relaxed, has_room).ok()?;
         Some(Self { file, bytes, due: Instant::now() + CHECK_EVERY, checks: 0, free_min })
     }
 }

@@ -33,7 +33,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Runs the command of this process. `version` is the text of `--version`, which changes with each commit.
-#[must_use]
 pub fn main(version: &'static str) -> ExitCode {
     let parser = || cli::parser().long_version(version);
     distribkv_help::generate_if_requested("kvctl", parser);

@@ -209,7 +209,7 @@ impl CoreLinks {
     }
 
     async fn connect(self: Rc<Self>) {
-        for round in 0usize.. {
+        for round in 0..usize::MAX {
             for member in self.core.runner.members().members.iter().filter(|it| it.id != self.node) {
                 // A crash at a crash point of the disk is not reported to the peers.
                 self.open().borrow_mut().close_ended(member.id, &self.cluster.inner.world);

@@ -130,7 +130,7 @@ impl Contents {
     ) {
         assert!(pos.is_multiple_of(SECTOR), "a write at {pos} is not sector-aligned");
         let mut end = 0;
-        for (number, bytes) in data.chunks_exact(SECTOR_BYTES).enumerate() {
+        for (number, bytes) in data.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
             if is_written(number) {
                 let sector = pos / SECTOR + number as u64;
                 self.cache_sector(sequence, sector, bytes);

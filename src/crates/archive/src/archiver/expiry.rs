@@ -4,7 +4,6 @@
 //! - Only a retention that is stored in the archive deletes anything.
 //! - No single clock makes an object expire.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
@@ -24,7 +23,7 @@ use crate::timeline::{Listing, Span, keyspaces_in, timelines_in};
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub async fn keep_deleting(archiver: &Archiver) -> Infallible {
+pub async fn keep_deleting(archiver: &Archiver) -> ! {
     // A run with wrong settings changes nothing.
     while !archiver.has_worked.get() {
         sleep(START_POLL_INTERVAL).await;

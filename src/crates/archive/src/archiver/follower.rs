@@ -1,7 +1,6 @@
 //! Watches all keys of a keyspace, and adds their events and the TTLs of their leases to the batch.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_client::Error;
@@ -26,7 +25,7 @@ struct Follower<'a> {
     retries: Retries<'a>,
 }
 
-pub async fn follow(session: &Session<'_>, overlap: Overlap) -> Result<Infallible, End> {
+pub async fn follow(session: &Session<'_>, overlap: Overlap) -> Result<!, End> {
     let retries = session.retries("watching", RETRY_DELAY_MAX);
     let mut follower = Follower { session, overlap, base: 0, patience: PATIENCE_MIN, retries };
     loop {

@@ -6,7 +6,6 @@
 //!                                                                 └─► hold: the stored indexes
 //! ```
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,7 +52,7 @@ struct Task<'a> {
 }
 
 /// Begins when the cluster is known to have the history of the archive.
-pub async fn keep_following(session: &Session<'_>) -> Result<Infallible, End> {
+pub async fn keep_following(session: &Session<'_>) -> Result<!, End> {
     let archiver = session.archiver;
     session.wait_until(|| super::native::is_wanted(session) && session.continues_archive()).await;
     let task = Task {
@@ -82,8 +81,8 @@ pub async fn keep_following(session: &Session<'_>) -> Result<Infallible, End> {
     // The flush for a base would otherwise release the entries after it. `keep_holding` reports failures.
     _ = task.hold(followers.iter().map(ShardFollower::releasable).collect()).await;
     let shards = async {
-        let ended = try_join_all(followers.iter().map(|it| task.keep_copying(it))).await?;
-        Ok(ended.into_iter().next().expect("a cluster has a shard"))
+        try_join_all(followers.iter().map(|it| task.keep_copying(it))).await?;
+        unreachable!("a cluster has a shard")
     };
     or(
         or(task.keep_marking(followers), shards),
@@ -132,7 +131,7 @@ impl Task<'_> {
         Ok(Some(followers))
     }
 
-    async fn keep_marking(&self, followers: &[ShardFollower]) -> Result<Infallible, End> {
+    async fn keep_marking(&self, followers: &[ShardFollower]) -> Result<!, End> {
         let (archiver, progress) = (self.session.archiver, self.progress);
         let mut retries = self.session.retries("reading the positions of the native keys", MARK_INTERVAL);
         let mut incomplete_rounds = 0;
@@ -184,7 +183,7 @@ impl Task<'_> {
         }
     }
 
-    async fn keep_copying(&self, follower: &ShardFollower) -> Result<Infallible, End> {
+    async fn keep_copying(&self, follower: &ShardFollower) -> Result<!, End> {
         let (archiver, progress) = (self.session.archiver, self.progress);
         let task = format!("archiving shard {} of the native keys", follower.shard);
         let mut retries = archiver.retries(task, RETRY_DELAY_MAX);
@@ -243,7 +242,7 @@ impl Task<'_> {
     }
 
     /// Reports the stored indexes when they have changed.
-    async fn keep_holding(&self, followers: &[ShardFollower]) -> Result<Infallible, End> {
+    async fn keep_holding(&self, followers: &[ShardFollower]) -> Result<!, End> {
         let mut retries = self.session.retries("holding the logs of the native keys", RETRY_DELAY_MAX);
         let releasable = || Vec::from_iter(followers.iter().map(ShardFollower::releasable));
         loop {
@@ -260,7 +259,7 @@ impl Task<'_> {
     }
 
     /// Notices objects that a person or a lifecycle rule has removed.
-    async fn keep_checking(&self, followers: &[ShardFollower]) -> Result<Infallible, End> {
+    async fn keep_checking(&self, followers: &[ShardFollower]) -> Result<!, End> {
         let archiver = self.session.archiver;
         let mut retries = self.session.retries("listing the entries of the native keys", Duration::ZERO);
         loop {

@@ -9,7 +9,6 @@
 //!   The reads are linearizable and follow those of that seal, so an equal sum means equal revisions.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
@@ -68,7 +67,7 @@ struct Task<'a> {
     unfinished: Option<Kind>,
 }
 
-pub async fn keep_backing_up(session: &Session<'_>) -> Result<Infallible, End> {
+pub async fn keep_backing_up(session: &Session<'_>) -> Result<!, End> {
     let task = Task {
         session,
         is_requested: session.archiver.config.snapshot_now,
@@ -137,7 +136,7 @@ pub fn is_wanted(session: &Session<'_>) -> bool {
 }
 
 impl Task<'_> {
-    async fn run(mut self) -> Result<Infallible, End> {
+    async fn run(mut self) -> Result<!, End> {
         let (session, progress) = (self.session, &self.session.native);
         let mut retries = session.retries("the backup of the native keys", RETRY_DELAY_MAX);
         loop {

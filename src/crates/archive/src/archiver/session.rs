@@ -1,7 +1,6 @@
 //! The state that the tasks of one keyspace share while its history is unbroken, and the task for its marks.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -257,7 +256,7 @@ impl<'a> Session<'a> {
         Ok(revision)
     }
 
-    pub async fn keep_marking(&self) -> Result<Infallible, End> {
+    pub async fn keep_marking(&self) -> Result<!, End> {
         let mut retries = self.retries("reading the revision", MARK_INTERVAL);
         loop {
             self.archiver.tick(MARK_INTERVAL.min(self.archiver.config.interval)).await;

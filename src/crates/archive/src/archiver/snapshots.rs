@@ -1,6 +1,5 @@
 //! Takes the snapshots of a session when they are due. The watch continues meanwhile.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -28,7 +27,7 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest wait for the first backup of the native keys, with which the whole cluster can be restored.
 const NATIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub async fn keep_taking(session: &Session<'_>, mut is_requested: bool) -> Result<Infallible, End> {
+pub async fn keep_taking(session: &Session<'_>, mut is_requested: bool) -> Result<!, End> {
     let mut retries = session.retries("the snapshot", RETRY_DELAY_MAX);
     let (mut listed_at, mut found_at) = (Instant::now(), Instant::now());
     while !session.is_closing.get() {

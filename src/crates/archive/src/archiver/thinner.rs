@@ -5,7 +5,6 @@
 //! - A round begins only when the cluster has just answered. So after the loss of the cluster, all hosts of a
 //!   restore find the same backups.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
@@ -27,7 +26,7 @@ use crate::timeline::{Listing, timelines_in};
 /// The longest time for which the upload of a sealed backup is assumed to continue.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(3600);
 
-pub async fn keep_thinning(session: &Session<'_>) -> Result<Infallible, End> {
+pub async fn keep_thinning(session: &Session<'_>) -> Result<!, End> {
     let archiver = session.archiver;
     let mut retries = session.retries("thinning the backups of the native keys", Duration::ZERO);
     let mut pause = Thinning::default().first_age();

@@ -1,7 +1,6 @@
 //! Keeps one writer for each keyspace.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -66,7 +65,7 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
     }
 
     /// Follows the list of keyspaces, until a writer fails for good or the archive gets a key.
-    pub async fn supervise(&mut self) -> Result<Infallible, Fault> {
+    pub async fn supervise(&mut self) -> Result<!, Fault> {
         let archiver = Rc::clone(&self.archiver);
         let mut retries = archiver.retries("listing the keyspaces".into(), Duration::ZERO);
         loop {

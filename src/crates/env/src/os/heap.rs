@@ -14,12 +14,10 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
+use libmimalloc_sys::{mi_collect, mi_option_purge_delay, mi_option_set_default};
 
-/// `mi_option_purge_delay` of mimalloc.h: the milliseconds after which unused memory is returned.
-const PURGE_DELAY: mi_option_t = 15;
-/// A century. With a negative delay, which means never, mimalloc would not track the unused memory for
-/// [`trim`].
+/// Unused memory is returned after a century. With a negative delay, which means never, mimalloc would not
+/// track it for [`trim`].
 const KEPT_MILLISECONDS: c_long = 100 * 365 * 24 * 3600 * 1000;
 
 /// Bytes that one call prefaults: a huge page. Threads that map or unmap memory wait for the call, and
@@ -74,13 +72,13 @@ pub fn anonymous_bytes() -> Option<u64> {
 /// objects apart, so a load of one kind followed by one of another may use as much memory as both together.
 pub fn keep() {
     // SAFETY: the option takes any number. No other thread reads it, because there is none.
-    unsafe { mi_option_set_default(PURGE_DELAY, KEPT_MILLISECONDS) };
+    unsafe { mi_option_set_default(mi_option_purge_delay, KEPT_MILLISECONDS) };
 }
 
 /// The opposite of [`keep`]: freed memory returns to the kernel at once.
 pub fn keep_nothing() {
     // SAFETY: as in `keep`.
-    unsafe { mi_option_set_default(PURGE_DELAY, 0) };
+    unsafe { mi_option_set_default(mi_option_purge_delay, 0) };
 }
 
 /// Returns freed memory to the kernel, except the pages that other threads own. The calling thread must have
@@ -163,12 +161,11 @@ mod tests {
     use crate::testing::{assert_passes, own_program};
 
     #[test]
-    fn the_option_has_the_right_number() {
+    fn memory_is_kept_unless_the_environment_sets_a_delay() {
         // SAFETY: any option may be read.
-        let asked = || unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
+        let asked = || unsafe { libmimalloc_sys::mi_option_get(mi_option_purge_delay) };
         let is_said = std::env::var_os("MIMALLOC_PURGE_DELAY").is_some();
         let before = asked();
-        assert!(is_said || before == 1000, "{before}: the default, which no option next to it has");
         keep();
         assert_eq!(asked(), if is_said { before } else { KEPT_MILLISECONDS });
     }

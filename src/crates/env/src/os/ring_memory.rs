@@ -62,7 +62,7 @@ fn take(bytes: usize) -> Option<*mut u8> {
     let start = *START.get_or_init(reserve);
     let bytes = bytes.next_multiple_of(PAGE_BYTES);
     let add = |used: usize| used.checked_add(bytes).filter(|used| *used <= RANGE_BYTES);
-    let used = USED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+    let used = USED.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
     (start != 0).then(|| ptr::with_exposed_provenance_mut(start + used))
 }
 

@@ -99,7 +99,7 @@ impl Permits {
     fn take_behind(&self, others: u32) -> Option<Permit> {
         let Shared { max, taken, .. } = &*self.0;
         let one_more = |taken: u32| (taken.saturating_add(others) < *max).then_some(taken + 1);
-        let updated = taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more);
+        let updated = taken.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more);
         updated.is_ok().then(|| Permit(self.clone()))
     }
 

@@ -65,8 +65,8 @@ pub(crate) fn of_value(value: &[u8]) -> u64 {
 /// The hash of four numbers. The seed may itself be a hash of further data.
 fn of_numbers(numbers: [u64; 4], seed: u64) -> u64 {
     let mut bytes = [0; 32];
-    for (place, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *place = number.to_le_bytes();
     }
     xxh64(&bytes, seed)
 }

@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn the_oldest_entries_are_evicted() {
         let mut decoder = Decoder::new(4096);
-        for name in [b'a', b'b'] {
+        for name in *b"ab" {
             decode(&mut decoder, &entering(name, b"1"));
         }
         assert_eq!(size(&decoder), (2, 68));

@@ -3,7 +3,6 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_archive::follow::Round;
@@ -176,7 +175,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    async fn upkeep(&self) -> Result<Infallible, MirrorFault> {
+    async fn upkeep(&self) -> Result<!, MirrorFault> {
         loop {
             let status = self.pair.target.status(None).await?;
             // A fence sets the leases itself.
@@ -230,10 +229,7 @@ impl<'a> Follower<'a> {
         self.send(Step::Compact(kept)).await.map(drop)
     }
 
-    async fn users(
-        &self,
-        check: impl AsyncFn() -> Result<(), MirrorFault>,
-    ) -> Result<Infallible, MirrorFault> {
+    async fn users(&self, check: impl AsyncFn() -> Result<(), MirrorFault>) -> Result<!, MirrorFault> {
         // A stream that ends at once must not cost an etcd one snapshot after another.
         let mut is_due = self.pair.source.remote.is_some();
         loop {

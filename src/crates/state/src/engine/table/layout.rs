@@ -39,8 +39,8 @@ pub(super) fn padded(length: u64) -> u64 {
 /// The seed for the checksum of a part. It binds the part to one file and one offset.
 fn seed(salt: u64, part: Part, offset: u64) -> u64 {
     let mut bytes = [0; 24];
-    for (place, number) in bytes.chunks_exact_mut(8).zip([salt, part as u64, offset]) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip([salt, part as u64, offset]) {
+        *place = number.to_le_bytes();
     }
     xxh64(&bytes, 0)
 }
