@@ -106,7 +106,7 @@ class Node(Process):
     def peer_urls(self) -> str:
         return str(self.settings["initial-advertise-peer-urls"])
 
-    def set_join(self, members: Sequence["Node"]) -> None:
+    def set_join(self, members: Sequence[Node]) -> None:
         self.settings["join"] = ",".join(member.peer_urls for member in members)
 
     def launch(self) -> None:

@@ -43,7 +43,7 @@ class Gateway:
         with self.post("watch", {"create_request": fields}) as answer:
             yield (json.loads(line)["result"] for line in answer)
 
-    def login(self, name: str, password: str) -> "Gateway":
+    def login(self, name: str, password: str) -> Gateway:
         return Gateway(self.port, self.call("auth/authenticate", name=name, password=password)["token"])
 
     def pairs(self) -> Any:

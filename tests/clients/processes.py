@@ -10,10 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import cycle
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-
-if TYPE_CHECKING:
-    from typing import Self
+from typing import Self
 
 COMMAND_SECONDS = 120
 WAIT_SECONDS = 180
@@ -24,8 +21,6 @@ SHORT_PAUSE = 0.02
 REPORT_CHARS_MAX = 4000
 # These lie below the ephemeral range, so that no client takes a port while its server restarts.
 PORTS = cycle(random.sample(range(20000, 32000), 12000))
-
-T = TypeVar("T")
 
 
 def attempt(*command: str | Path) -> subprocess.CompletedProcess[str]:
@@ -43,13 +38,13 @@ def succeeded(done: subprocess.CompletedProcess[str]) -> bool:
     return done.returncode == 0
 
 
-def wait_for(
+def wait_for[T](
     subject: str,
     observe: Callable[[], T | None],
     accept: Callable[[T], object] = bool,
     *,
     pause: float = 0.5,
-    process: "Process | None" = None,
+    process: Process | None = None,
 ) -> T:
     """Returns the first observation other than None that `accept` finds true.
 
@@ -162,7 +157,7 @@ class Process:
             self.process.kill()
             self.process.wait()
 
-    def __enter__(self) -> "Self":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_exception: object) -> None:

@@ -36,12 +36,12 @@ class Call:
     def has_ended(self) -> bool:
         return self.ended < math.inf
 
-    def precedes(self, other: "Call") -> bool:
+    def precedes(self, other: Call) -> bool:
         """A write with an unknown outcome precedes only the later writes of its own Clerk."""
         is_ordered = self.outcome == OK or (self.client == other.client and other.operation != "get")
         return is_ordered and self.ended < other.started
 
-    def may_affect(self, other: "Call") -> bool:
+    def may_affect(self, other: Call) -> bool:
         return self.outcome in (OK, UNKNOWN) and self.started < other.ended
 
 

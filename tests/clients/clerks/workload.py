@@ -58,7 +58,7 @@ class Workload:
         return calls_of(self.workers)
 
     @contextmanager
-    def running(self) -> Iterator["Workload"]:
+    def running(self) -> Iterator[Workload]:
         try:
             for worker in self.workers:
                 worker.launch()

@@ -119,7 +119,7 @@ class Shell:
         return [json.loads(line) for line in self.kvctl("archive", "list", url, "--output=json").splitlines()]
 
     @contextmanager
-    def archiver(self, url: str, *flags: str) -> Iterator["Archiver"]:
+    def archiver(self, url: str, *flags: str) -> Iterator[Archiver]:
         with Archiver(self, url, *flags) as archiver:
             archiver.start()
             yield archiver

@@ -1,10 +1,8 @@
 """The Clerk for asyncio."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Iterable
-from typing import TYPE_CHECKING
+from typing import Self
 
 from . import _operations as ops
 from ._asyncio_driver import AsyncDriver
@@ -23,9 +21,6 @@ from ._types import (
     TxnResult,
 )
 from ._waits import UNKNOWN, state_of
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class AsyncClerk:

@@ -3,7 +3,7 @@
 import asyncio
 import concurrent.futures
 import os
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 import grpc
@@ -19,8 +19,6 @@ from ._options import Options
 from ._router import Router
 from ._status import NOT_BEGUN, ended, judge, malformed
 from ._timer import TICK, Check, Timer
-
-T = TypeVar("T")
 
 # How long a lock's failed or cancelled call waits for its cleanup, and `close` for the blocks of locks.
 # The process or the event loop may end next.
@@ -43,7 +41,7 @@ class AsyncChannel:
     def is_ready(self) -> bool:
         return self._channel.get_state() == grpc.ChannelConnectivity.READY
 
-    async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+    async def send[T](self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         if not (self._is_new or self.is_ready()):
             raise ended(self._address)
         self._is_new = False
@@ -70,7 +68,7 @@ class AsyncChannel:
         try:
             await _clock.wait_for(stream.initial_metadata(), timeout)
             return b"".join([message async for message in stream])
-        except asyncio.TimeoutError:
+        except TimeoutError:
             empty = grpc.aio.Metadata()
             raise grpc.aio.AioRpcError(
                 grpc.StatusCode.DEADLINE_EXCEEDED, empty, empty, NOT_BEGUN, None
@@ -150,7 +148,7 @@ class AsyncDriver:
             )
         return self._router
 
-    def call(self, call: Call[T], timeout: float | None) -> asyncio.Future[T]:
+    def call[T](self, call: Call[T], timeout: float | None) -> asyncio.Future[T]:
         future: asyncio.Future[T] = asyncio.Future()
         if future.get_loop() is not self._loop or os.getpid() != self._pid:
             self.router()
@@ -159,7 +157,7 @@ class AsyncDriver:
         self._router.admit(call)
         return future
 
-    def call_many(self, calls: list[Call[T]], timeout: float | None) -> asyncio.Future[list[T]]:
+    def call_many[T](self, calls: list[Call[T]], timeout: float | None) -> asyncio.Future[list[T]]:
         future: asyncio.Future[list[T]] = asyncio.Future()
         self.router().admit_many(calls, monotonic() + self.options.timeout_of(timeout), future)
         return future

@@ -1,11 +1,9 @@
 """The blocking Clerk."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import Self
 
 from . import _operations as ops
 from ._blocking_driver import BlockingDriver, close
@@ -24,9 +22,6 @@ from ._types import (
     TxnResult,
 )
 from ._waits import UNKNOWN, state_of
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class Clerk:

@@ -6,7 +6,7 @@ each call, the contention for the GIL would cost a fifth of the rate.
 
 import asyncio
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -21,8 +21,6 @@ from ._offer import Report
 from ._public_channel import POLL_PAUSE, PublicChannel, complete
 from ._status import AttemptError, ended
 from ._threads import Threads
-
-T = TypeVar("T")
 
 
 class BlockingChannel(PublicChannel):
@@ -45,7 +43,7 @@ class BlockingChannel(PublicChannel):
         finally:
             self._process.users.pop(thread, None)
 
-    async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+    async def send[T](self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         if method == wire.SCAN:
             return await super().send(method, request, timeout, metadata)
         is_download = method is wire.DOWNLOAD

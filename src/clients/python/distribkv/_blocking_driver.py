@@ -5,14 +5,12 @@ caller gives its call to the loop of `_threads`, and waits. Under gevent all do,
 the hub.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _fork
 from ._batchers import abandoned
@@ -31,8 +29,6 @@ from ._timer import ThreadTimer
 from ._types import KeyValue
 from ._waits import State
 from ._wire import pb
-
-T = TypeVar("T")
 
 FORK_CHECK_PAUSE = 1.0
 
@@ -54,7 +50,7 @@ class Runtime:
         self._sending: dict[int, tuple[Offer, Call[Any]]] = {}
         self._tasks: dict[Reply[Any], asyncio.Task[None]] = {}
 
-    def call(self, router: Router, call: Call[T], timeout: float) -> T:
+    def call[T](self, router: Router, call: Call[T], timeout: float) -> T:
         now, thread = monotonic(), thread_id()
         reply: Reply[T] = new_reply()
         call.future = reply
@@ -91,7 +87,7 @@ class Runtime:
             del self._sending[thread]
         return self.wait(reply, None)
 
-    def wait(self, reply: Reply[T], start: Callable[[], None] | None) -> T:
+    def wait[T](self, reply: Reply[T], start: Callable[[], None] | None) -> T:
         """Runs `start` on the loop, which ends each call by its deadline. Any exception cancels the call."""
         try:
             if _fork.is_forking_thread():
@@ -113,7 +109,7 @@ class Runtime:
             raise reply.error
         return reply.value
 
-    def start(self, work: Callable[[], Awaitable[T]], reply: Reply[T]) -> None:
+    def start[T](self, work: Callable[[], Awaitable[T]], reply: Reply[T]) -> None:
         async def run() -> None:
             try:
                 reply.set_result(await work())
@@ -157,17 +153,17 @@ class BlockingDriver:
             raise ClosedError(CLOSED)
         return runtime, router
 
-    def call(self, call: Call[T], timeout: float | None) -> T:
+    def call[T](self, call: Call[T], timeout: float | None) -> T:
         runtime, router = self._enter()
         return runtime.call(router, call, self.options.timeout_of(timeout))
 
-    def call_many(self, calls: list[Call[T]], timeout: float | None) -> list[T]:
+    def call_many[T](self, calls: list[Call[T]], timeout: float | None) -> list[T]:
         runtime, router = self._enter()
         reply: Reply[list[T]] = new_reply()
         deadline = monotonic() + self.options.timeout_of(timeout)
         return runtime.wait(reply, partial(router.admit_many, calls, deadline, reply))
 
-    def run(self, work: Callable[[Router], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[Router], Awaitable[T]]) -> T:
         runtime, router = self._enter()
         reply: Reply[T] = new_reply()
         return runtime.wait(reply, partial(runtime.start, partial(work, router), reply))

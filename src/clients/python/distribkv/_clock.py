@@ -12,11 +12,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from importlib.util import module_from_spec
 from types import BuiltinFunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 from ._timer import ThreadTimer
-
-T = TypeVar("T")
 
 # A second instance of the module has its own function objects, also if it is created during a freeze.
 _time: Any = module_from_spec(time.__spec__)
@@ -105,7 +103,7 @@ async def wait(futures: Iterable[asyncio.Future[Any]], timeout: float) -> None:
         end.cancel()
 
 
-async def wait_for(work: Awaitable[T], timeout: float) -> T:
+async def wait_for[T](work: Awaitable[T], timeout: float) -> T:
     """After the timeout, it cancels the work and raises `asyncio.TimeoutError`."""
     task = asyncio.ensure_future(work)
     # asyncio would log an error that comes after the caller's cancellation.
@@ -113,7 +111,7 @@ async def wait_for(work: Awaitable[T], timeout: float) -> T:
     try:
         await wait([task], timeout)
         if not task.done():
-            raise asyncio.TimeoutError
+            raise TimeoutError
         return task.result()
     finally:
         task.cancel()

@@ -12,7 +12,7 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from grpc import StatusCode
 
@@ -26,8 +26,6 @@ from ._network import Network
 from ._options import Options, host_and_port
 from ._status import AttemptError, ended
 from ._wire import Method, pb
-
-R = TypeVar("R")
 
 # How long silent endpoints get to return, before the Clerk moves to the cluster of another endpoint.
 GRACE_TIME = 5.0
@@ -123,7 +121,7 @@ class Cluster:
         leader = self._connections.get(self._addresses.get(self._leaders.get(shard, 0), ""))
         return connection is (leader or self._connections.get(connection.address))
 
-    async def call(
+    async def call[R](
         self,
         connection: Connection,
         method: Method[R],

@@ -8,7 +8,7 @@ import asyncio
 import re
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from grpc import StatusCode
 
@@ -20,7 +20,6 @@ from ._options import Options
 from ._status import AttemptError, ended
 from ._wire import Method, pb
 
-R = TypeVar("R")
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 # In TLS 1.3, a node refuses a certificate after the client's handshake. grpcio hides the alert behind these.
@@ -38,7 +37,7 @@ class Credential:
 
     source: bytes | None = None
 
-    def conflicts_with(self, other: "Credential") -> bool:
+    def conflicts_with(self, other: Credential) -> bool:
         """Whether they may name two users. A request without one passes only while access control is off."""
         return bool(self.source and other.source) and self != other
 
@@ -100,7 +99,7 @@ class Connection:
         if Identity(response.cluster_id, response.instance) != self.identity:
             raise ended(self.address)
 
-    async def call(
+    async def call[R](
         self, method: Method[R], request: bytes, timeout: float, used: Credential | None = None
     ) -> R:
         """Makes one attempt. If the node refuses the token, it logs in and repeats the request once.
@@ -153,7 +152,7 @@ class Connection:
                     failure.error = UnauthenticatedError
             raise
 
-    async def send(self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
+    async def send[R](self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
         """Makes one attempt without a login."""
         if self._is_retired or (self.is_suspect and method != wire.IDENTIFY):
             raise ended(self.address)

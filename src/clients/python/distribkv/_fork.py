@@ -3,8 +3,6 @@
 A fork amid a call of grpcio hangs the parent or the child. The child never uses or closes what it inherits.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -78,8 +76,8 @@ class Process:
             return f"after an AsyncClerk had connected, and grpcio does not survive that: {REMEDY}"
         if not _grpcio.can_fork():
             return (
-                "after a Clerk had connected, and grpcio's support for that is off: use grpcio 1.80 or "
-                f"later with its defaults, start an older one with GRPC_ENABLE_FORK_SUPPORT=1, {REMEDY}"
+                "after a Clerk had connected, and grpcio's support for that is off: "
+                f"start the program with GRPC_ENABLE_FORK_SUPPORT=1, {REMEDY}"
             )
         if self.users and not (_forks and self._is_drained):
             return f"during a call of a Clerk, and grpcio does not survive that: {REMEDY}"

@@ -27,9 +27,8 @@ from ._status import NOT_BEGUN
 READY = grpc.ChannelConnectivity.READY.value[0]
 # The default starts a `threading.Thread` for each stream, which gevent turns into a greenlet.
 STREAMS_WITHOUT_THREAD = ("SingleThreadedUnaryStream", 1)
-FORKS_BY_DEFAULT = [1, 80]
-# The minor versions that check.sh pins. Only these and the ones between them get the fast path.
-TESTED_MIN, TESTED_MAX = [1, 60], [1, 86]
+# The minor version that check.sh pins. No other one gets the fast path.
+TESTED = [1, 86]
 FAST_PATH_SWITCH = "DISTRIBKV_GRPCIO_FAST_PATH"
 THREAD_NAMES = (b"event_engine", b"grpc_", b"lifeguard", b"timer_manager")
 TRIAL_PATH = "/distribkv.Trial/Call"
@@ -50,7 +49,7 @@ def is_off(variable: str) -> bool:
 
 
 def allows_fast_path() -> bool:
-    return TESTED_MIN <= version() <= TESTED_MAX and not is_off(FAST_PATH_SWITCH)
+    return version() == TESTED and not is_off(FAST_PATH_SWITCH)
 
 
 def open_channel(
@@ -89,11 +88,11 @@ def supported_type() -> type | None:
 
 
 def can_fork() -> bool:
-    # An old grpcio reads the variable only during its import.
+    # grpcio may have read the variable before it was changed.
     with suppress(AttributeError):
         if cygrpc.is_fork_support_enabled():
             return True
-    return version() >= FORKS_BY_DEFAULT and not is_off("GRPC_ENABLE_FORK_SUPPORT")
+    return not is_off("GRPC_ENABLE_FORK_SUPPORT")
 
 
 def may_have_threads() -> bool:

@@ -1,19 +1,14 @@
 """`Lock` and `AsyncLock`, which run the lock's protocol on threads and on tasks."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import Self, cast
 
 from ._asyncio import AsyncClerk
 from ._blocking import Clerk
 from ._lock_driver import TaskDriver, ThreadDriver, finish
 from ._lock_protocol import Contender, Holder
 from ._types import Condition, Data, Duration, Put, PutResult, TxnOperation, TxnResult
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class BaseLock:

@@ -1,14 +1,12 @@
 """The calls and the background work of one lock: on threads for a `Clerk`, on tasks for an `AsyncClerk`."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import ClassVar, Protocol, TypeVar, cast
+from typing import ClassVar, Protocol, cast
 
 from . import _clock
 from ._asyncio import AsyncClerk
@@ -18,7 +16,6 @@ from ._errors import OutcomeUnknownError, OverloadedError, UnavailableError
 from ._timer import Check
 from ._types import Condition, KeyValue, TxnOperation, TxnResult
 
-T = TypeVar("T")
 Work = Callable[[], Coroutine[object, None, None]]
 
 TRANSIENT = (UnavailableError, OverloadedError, OutcomeUnknownError)
@@ -61,7 +58,7 @@ class Driver(Protocol):
         """Starts background work if possible, and waits briefly for its end."""
 
 
-def finish(coroutine: Coroutine[object, None, T]) -> T:
+def finish[T](coroutine: Coroutine[object, None, T]) -> T:
     """Runs a coroutine of a `ThreadDriver`. That blocks instead of suspending, so it needs no event loop."""
     try:
         coroutine.send(None)
@@ -128,7 +125,7 @@ class ThreadDriver:
             # `Thread.start` would wait until the thread gets the GIL. gevent patches this function too.
             _thread.start_new_thread(run, ())
         except RuntimeError:
-            # Python 3.12 starts no thread during the exit. A delay is better than a lost lock.
+            # Python starts no thread during the exit. A delay is better than a lost lock.
             run()
         return lambda: is_running
 

@@ -3,8 +3,6 @@
 It uses no mutex, because a fork or a signal handler can interrupt it anywhere.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

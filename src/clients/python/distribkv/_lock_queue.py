@@ -1,7 +1,5 @@
 """The section "The queue" of proto/lock.md. It only decides when a waiter makes its next attempt."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

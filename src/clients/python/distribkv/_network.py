@@ -3,7 +3,7 @@
 import codecs
 import socket
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import grpc
 
@@ -12,7 +12,6 @@ from ._options import Tls, host_of, read_pem
 from ._status import AttemptError
 from ._wire import Method
 
-R = TypeVar("R")
 Metadata = tuple[tuple[str, str], ...]
 
 CHANNEL_OPTIONS: list[tuple[str, Any]] = [
@@ -42,7 +41,7 @@ class Channel(Protocol):
 
     def is_ready(self) -> bool: ...
 
-    async def send(self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
+    async def send[R](self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
         """Raises `AttemptError`. Only the first call may connect: later ones need a ready channel."""
 
     async def close(self) -> None: ...

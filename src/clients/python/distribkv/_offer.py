@@ -6,8 +6,6 @@ turn. The batcher withdraws its offer by making the missing step itself. If a ca
 batcher adopts that call as its batch in flight, with the same bytes and request id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

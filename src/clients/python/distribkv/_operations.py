@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
 from enum import IntEnum
 from operator import index
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ._types import (
     Append,
@@ -25,8 +25,6 @@ from ._types import (
 )
 from ._wire import pb
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 Outcome = pb.ShardOutcome | pb.OperationResult
 Items = (
     Mapping[str, Data]
@@ -55,17 +53,17 @@ class Mode(IntEnum):
 READ, STALE_READ, WRITE = Mode
 
 
-class Future(Protocol[T_contra]):
+class Future[T](Protocol):
     """Receives the result of a call. A blocking caller may cancel it between two checks of `done`."""
 
     def done(self) -> bool: ...
 
-    def set_result(self, result: T_contra, /) -> None: ...
+    def set_result(self, result: T, /) -> None: ...
 
     def set_exception(self, error: BaseException, /) -> None: ...
 
 
-class Call(Generic[T]):
+class Call[T]:
     """`data` is a ShardBatchRequest with one operation. A batch is the concatenation of such messages."""
 
     __slots__ = ("attempt_timeout", "data", "deadline", "decode", "future", "key", "mode", "sent_at")

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -22,8 +22,6 @@ from ._native import RLock, is_gevent_active, sleep, thread_id
 from ._network import Metadata
 from ._status import AttemptError, ended, judge, malformed
 from ._threads import Threads
-
-T = TypeVar("T")
 
 # Between two checks whether a fork has ended, or a sender has left a channel.
 POLL_PAUSE = 0.005
@@ -66,7 +64,7 @@ class PublicChannel:
     def is_ready(self) -> bool:
         return not self._is_closed
 
-    async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+    async def send[T](self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         if method is wire.WAIT:
             return await self._wait(method, request, timeout, metadata)
 
@@ -78,7 +76,7 @@ class PublicChannel:
 
         return await self._threads.run_on_helper(partial(self._between_forks, call))
 
-    async def _wait(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
+    async def _wait[T](self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         """Uses `future`, which can be cancelled. grpcio starts one thread for all such calls of a channel."""
         if not may_use_futures():
             raise AttemptError("this process cannot use the thread of grpcio, so waits poll", OverloadedError)
@@ -135,7 +133,7 @@ class PublicChannel:
         if node != self._node:
             raise ended(self._address)
 
-    def _between_forks(self, work: Callable[[], T]) -> T:
+    def _between_forks[T](self, work: Callable[[], T]) -> T:
         thread = thread_id()
         while not self._process.try_enter(thread, self):
             sleep(POLL_PAUSE)
@@ -149,7 +147,9 @@ class PublicChannel:
         finally:
             self._process.users.pop(thread, None)
 
-    def _parse(self, method: wire.Method[T], receive: Callable[..., bytes | None], *arguments: object) -> T:
+    def _parse[T](
+        self, method: wire.Method[T], receive: Callable[..., bytes | None], *arguments: object
+    ) -> T:
         try:
             answer = receive(*arguments)
             if answer is None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from grpc import StatusCode
 
@@ -21,8 +21,6 @@ from ._session import Session
 from ._status import AttemptError
 from ._waits import Waits
 from ._wire import BATCH_BYTES_MAX, KEY_BYTES_MAX, OPERATION_BYTES_MAX, SHARDS, slot_of
-
-T = TypeVar("T")
 
 CLOSED = "the Clerk was closed"
 
@@ -51,7 +49,7 @@ class Router:
     async def ping(self, timeout: float | None) -> None:
         await self.read(lambda connection, time: self.cluster.call(connection, SHARDS, b"", time), timeout)
 
-    async def read(self, send: Callable[[Connection, float], Awaitable[T]], timeout: float | None) -> T:
+    async def read[T](self, send: Callable[[Connection, float], Awaitable[T]], timeout: float | None) -> T:
         """Retries a read that has no batcher. `send` gets a connection to any node, and a timeout."""
         deadline = monotonic() + self.options.timeout_of(timeout)
         attempt_timeout = self.options.attempt_timeout
@@ -70,7 +68,7 @@ class Router:
         while (remaining := deadline - monotonic()) > 0:
             try:
                 return await _clock.wait_for(attempt(), remaining)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 break
             except AttemptError as failure:
                 last = failure
@@ -83,7 +81,7 @@ class Router:
             failures += 1
         raise last.error(self.cluster.explain(last))
 
-    def admit_many(self, calls: list[Call[T]], deadline: float, future: Future[list[T]]) -> None:
+    def admit_many[T](self, calls: list[Call[T]], deadline: float, future: Future[list[T]]) -> None:
         if self.is_closed:
             future.set_exception(errors.ClosedError(CLOSED))
             return

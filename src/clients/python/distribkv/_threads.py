@@ -11,12 +11,10 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from queue import Empty
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._clock import Loop
 from ._native import RLock, SimpleQueue, start_thread, thread_id
-
-T = TypeVar("T")
 
 # Each busy connection, lookup and page of a scan needs one. Further ones wait.
 HELPERS_MAX = 1024
@@ -24,7 +22,7 @@ HELPERS_MAX = 1024
 LOOP_SLICE = 0.002
 
 
-class Reply(Generic[T]):
+class Reply[T]:
     """A future that the loop completes, and for which one thread waits."""
 
     __slots__ = ("_signal", "error", "is_done", "value")
@@ -59,7 +57,7 @@ class Reply(Generic[T]):
             return
 
 
-class GeventReply(Reply[T]):
+class GeventReply[T](Reply[T]):
     """Other greenlets run during its wait.
 
     Only an async watcher may wake the hub. `run_callback_threadsafe` changes libev's count of watchers, which
@@ -110,7 +108,7 @@ class Inbox(selectors.SelectSelector):
 
 
 class Threads:
-    """Python 3.12 starts no thread during the exit. The waiting caller then does the work."""
+    """Python starts no thread during the exit. The waiting caller then does the work."""
 
     def __init__(self) -> None:
         inbox = Inbox()
@@ -148,7 +146,7 @@ class Threads:
             self.ids.discard(thread_id())
             self._loop_lock.release()
 
-    def run_on_helper(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def run_on_helper[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Only the loop calls this."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._unfinished_jobs += 1

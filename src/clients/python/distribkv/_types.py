@@ -1,7 +1,5 @@
 """The results of calls, and the parts of a transaction."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from typing import Literal

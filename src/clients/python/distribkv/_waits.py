@@ -151,7 +151,7 @@ class Waits:
         while True:
             try:
                 found = await self._read(key, deadline)
-            except (UnavailableError, OverloadedError):
+            except UnavailableError, OverloadedError:
                 if monotonic() >= deadline:
                     raise
             else:

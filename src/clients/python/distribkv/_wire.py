@@ -1,15 +1,12 @@
 """The methods and the limits of the API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from zlib import crc32
 
 from . import _generated
 
 pb = _generated
-R = TypeVar("R")
 
 SLOTS = 16_384
 KEY_BYTES_MAX = 4096
@@ -31,13 +28,13 @@ def slot_of(key: bytes) -> int:
     return crc32(tag_of(key) if OPEN_BRACE in key else key) % SLOTS
 
 
-class Method(str, Generic[R]):
+class Method[R](str):
     """The path of a method, with the parser of its answer."""
 
     parse: Callable[[bytes], R]
 
 
-def method(path: str, parse: Callable[[bytes], R]) -> Method[R]:
+def method[R](path: str, parse: Callable[[bytes], R]) -> Method[R]:
     typed: Method[R] = Method(path)
     typed.parse = parse
     return typed

@@ -5,8 +5,6 @@ which is atomic and keeps the time to live. If the key has just expired, that cr
 method treats such a leftover as missing, and it expires at once. So `incr` never revives a key.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Mapping
 from operator import index

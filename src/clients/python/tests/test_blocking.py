@@ -1,4 +1,4 @@
-"""The blocking Clerk with forks, signals, gevent and gunicorn, on the current and the oldest grpcio."""
+"""The blocking Clerk with forks, signals, gevent and gunicorn."""
 
 import asyncio
 import os
@@ -17,25 +17,15 @@ import distribkv as kv
 from fake import Node, ThreadedClerk, hang, side_by_side, until
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
-# check.sh installs them here.
-OLDEST = Path(sys.prefix) / "oldest"
 FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 PUBLIC_API = {"DISTRIBKV_GRPCIO_FAST_PATH": "0"}
-# With the variable LONG, all programs run on both.
-VERSIONS = ["current", "oldest"]
-both_versions = pytest.mark.parametrize("env", VERSIONS, indirect=True)
 
 
-@pytest.fixture(params=VERSIONS if "LONG" in os.environ else VERSIONS[:1])
-def env(request):
+@pytest.fixture
+def env():
     env = {**os.environ, "PYTHONPATH": str(PROGRAMS.parents[1]), "GRPC_VERBOSITY": "error"}
     env.pop(FORK_SUPPORT, None)
-    if request.param == "current":
-        return env
-    if sys.version_info >= (3, 13):
-        pytest.skip("the oldest grpcio has no wheel for this Python")
-    assert OLDEST.exists()
-    return env | {"PYTHONPATH": f"{env['PYTHONPATH']}{os.pathsep}{OLDEST}", FORK_SUPPORT: "1"}
+    return env
 
 
 def run(program, address, env):
@@ -45,22 +35,17 @@ def run(program, address, env):
     return done.stdout
 
 
-@both_versions
 def test_forks_amid_increments(address, env):
     run("forks.py", address, env)
 
 
-# The oldest grpcio ends the child if the close has interrupted a handshake.
-@pytest.mark.parametrize("env", ["current"], indirect=True)
 def test_forks_right_after_a_close(address, env):
     run("fork_after_close.py", address, env)
 
 
-@both_versions
 def test_a_child_works_or_gets_the_remedy(address, env):
     assert run("fork_once.py", address, env) == "2\n"
-    if env.pop(FORK_SUPPORT, None) is None:
-        env[FORK_SUPPORT] = "0"
+    env[FORK_SUPPORT] = "0"
     assert f"{FORK_SUPPORT}=1" in run("fork_once.py", address, env)
 
 

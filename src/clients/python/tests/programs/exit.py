@@ -10,7 +10,7 @@ import distribkv as kv
 
 
 def refuse(*_):
-    raise RuntimeError("Python 3.12 starts no thread during the exit")
+    raise RuntimeError("Python starts no thread during the exit")
 
 
 clerk = kv.Clerk(sys.argv[1])

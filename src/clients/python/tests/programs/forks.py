@@ -45,10 +45,8 @@ with ThreadPoolExecutor() as pool:
 with socket.create_server(("127.0.0.1", 0)) as silent:
     endpoints = [sys.argv[1], f"127.0.0.1:{silent.getsockname()[1]}"]
     with kv.Clerk(endpoints, attempt_timeout=60) as dialing:
-        # An old grpcio ends the child while a handshake is pending.
-        if "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
-            dialing.get(key)
-            fork(clerk)
+        dialing.get(key)
+        fork(clerk)
 clerk.close()
 fork(kv.Clerk(sys.argv[1]))
 sums = [*map(int, os.read(reader, 1 << 16).split()), *(n for counter in counters for n in counter.result())]
