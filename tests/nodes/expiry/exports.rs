@@ -71,7 +71,7 @@ async fn a_key_that_changes_during_an_export_has_the_time_of_its_value() {
     let clerk = &connect(&cluster, None);
     write(clerk, 200, 0).await;
     let writes = async {
-        for round in 1.. {
+        for round in 1..usize::MAX {
             write(clerk, 200, round).await;
         }
     };
