@@ -165,18 +165,20 @@ impl Archiver<'_> {
         let shared = self.shared;
         let (time, applied) = (shared.now(), shared.applied_on(&shared.cluster.nodes()));
         let read = async |core: Core| {
+            // The edge waits for this level. Below it, a backup has only the latest revisions.
+            let has_level = core.runner.level() >= Level::LOG_ARCHIVE;
             let mut backup = core.runner.backup(BackupFacts { cluster: ClusterId(1), made_ms: 1 });
             backup.omit_groups();
             let mut file = Vec::new();
             while let Some(piece) = backup.next().await.ok()? {
                 file.extend_from_slice(&piece);
             }
-            Some(InMemory(file))
+            Some((InMemory(file), has_level))
         };
-        let file = shared.on_node(read).await?;
+        let (file, has_level) = shared.on_node(read).await?;
         let backup = Backup::verify(&file, &mut |_| {}).expect("a backup is whole");
         let indexes = Vec::from_iter(backup.summary.parts.iter().map(|(part, _)| part.index.0));
-        if indexes.iter().zip(&applied).any(|(index, applied)| index < applied) {
+        if has_level && indexes.iter().zip(&applied).any(|(index, applied)| index < applied) {
             shared.fail(format!("a base has the entries up to {indexes:?}, but {applied:?} were applied"));
         }
         shared.bases.borrow_mut().push(Rc::new(Base { time, indexes, file: file.0 }));

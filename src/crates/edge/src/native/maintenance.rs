@@ -10,10 +10,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
+use distribkv_base::level::Level;
 use distribkv_client::wire::v1;
 use distribkv_cluster::place::additional_groups;
 use distribkv_env::{Env, Instant};
 
+use super::features::has_level;
 use super::{Scope, Service, UnaryCall, encode};
 use crate::access::{Caller, Freshness};
 use crate::call::{Messages, Reply};
@@ -74,6 +76,8 @@ pub(crate) async fn backup<E: Env, S: Store>(
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let mut backup = scope.store().backup();
     if method == Method::BackupShards {
+        // A node that has missed the finalization would send a backup that the logs may not continue.
+        has_level(scope, Level::LOG_ARCHIVE, due).await;
         backup.omit_groups();
     }
     let sending = async {
