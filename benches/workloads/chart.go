@@ -11,42 +11,64 @@ import (
 	"strings"
 )
 
+// A section has the panels of one kind of client. They are drawn in pairs.
+type section struct {
+	title  string
+	panels []panel
+}
+
 // A panel shows one row on several stores.
 type panel struct {
 	row           string
 	title, detail string // in the detail, # stands for the size
 	stores        []string
-	valkeyRow     string // if set, it has Valkey's runs, and etcd and ZooKeeper are not measured
+	valkeyRow     string // if set, it has Valkey's runs
 }
 
 var (
-	allStores  = []string{oursName, etcdName, zooKeeperName, valkeyName}
-	etcdStores = []string{oursName, etcdName}
+	fleetStores  = []string{oursName, etcdName, valkeyName}
+	allStores    = []string{oursName, etcdName, zooKeeperName, valkeyName}
+	beyondStores = []string{oursName, valkeyName}
+	etcdStores   = []string{oursName, etcdName}
 )
 
 // The rows are fixed, so that no run chooses its own best ones.
-var panels = []panel{
-	{"program-put", "Puts", "# keys, 4,096 calls in flight", allStores, ""},
-	{"program-get", "Gets", "# keys, 4,096 calls in flight", allStores, ""},
-	{"shallow-put", "Puts", "# keys, 256 calls in flight", allStores, ""},
-	{"shallow-get", "Gets", "# keys, 256 calls in flight", allStores, ""},
-	{"overwritten-put", "Puts", "# keys, 4,096 calls in flight *", allStores, "valkey-put"},
-	{"overwritten-get", "Gets", "# keys, 4,096 calls in flight *", allStores, "valkey-get"},
-	{"80mb-update", "Updates with the etcd API", "# Kubernetes objects of 4 KiB, 96 in flight", etcdStores, ""},
-	{"light-put", "A node's CPU time for a put (less is better)", "etcd API, 1,000 keys, # puts a second", etcdStores, ""},
+var sections = []section{
+	{"Fleets: many programs with few calls in flight", []panel{
+		{"fleet-64x1-put", "Puts", "64 programs × 1 caller, # keys", fleetStores, ""},
+		{"fleet-64x1-get", "Gets", "64 programs × 1 caller, # keys", fleetStores, ""},
+		{"fleet-8x32-put", "Puts", "8 programs × 32 callers, # keys", fleetStores, ""},
+		{"fleet-8x32-get", "Gets", "8 programs × 32 callers, # keys", fleetStores, ""},
+	}},
+	{"One program with many calls in flight", []panel{
+		{"shallow-put", "Puts", "256 in flight, # keys", allStores, ""},
+		{"shallow-get", "Gets", "256 in flight, # keys", allStores, ""},
+		{"program-put", "Puts", "4,096 in flight, # keys", allStores, ""},
+		{"program-get", "Gets", "4,096 in flight, # keys", allStores, ""},
+		{"overwritten-put", "Puts", "4,096 in flight, # keys *", beyondStores, "valkey-put"},
+		{"overwritten-get", "Gets", "4,096 in flight, # keys *", beyondStores, "valkey-get"},
+	}},
+	{"The etcd API", []panel{
+		{"80mb-update", "Updates", "96 in flight, # Kubernetes objects of 4 KiB", etcdStores, ""},
+		{"light-put", "A node's CPU time for a put", "#/s, 1,000 keys; less is better", etcdStores, ""},
+	}},
 }
 
 var chartNotes = []string{
-	"Servers and client share one host. Values have 256 B. Kubernetes objects compress to half, in distribKV only.",
-	"distribKV's Clerk batches concurrent calls. ZooKeeper and Valkey get pipelines of 64 or 256 from minimal clients.",
-	"etcd's client does not batch: it sends one request for each key. Txns of many keys are faster.",
+	"Servers and clients share one host. Values have 256 B. Kubernetes objects compress to half, in distribKV only.",
 	"All sync a put on two servers. Valkey has no consensus. Its gets and ZooKeeper's are not linearizable.",
+	"Fleets use Go's Clerk, etcd's client and go-redis, all programs in one process. Only the Clerk batches a program's calls.",
+	"One program uses Rust's Clerk, which batches. ZooKeeper and Valkey get pipelines of 64 or 256 from minimal clients.",
+	"etcd gets one request for each key. Txns of many keys are faster.",
 	"* Not alternating. distribKV has 4 GiB and one executor a node, and runs amid merges. Valkey has all keys in memory.",
+	"etcd and ZooKeeper are not measured at that size.",
 }
 
 func chartRows() (names []string) {
-	for _, p := range panels {
-		names = append(names, p.row, cmp.Or(p.valkeyRow, p.row))
+	for _, s := range sections {
+		for _, p := range s.panels {
+			names = append(names, p.row, cmp.Or(p.valkeyRow, p.row))
+		}
 	}
 	return names
 }
@@ -56,11 +78,12 @@ const (
 	panelWidth = 400
 	labelWidth = 80
 	barWidth   = 215
-	linePitch  = 19
+	linePitch  = 18
 
 	titleStyle   = `font-size="17" font-weight="bold"`
+	sectionStyle = `font-size="14" font-weight="bold"`
 	headingStyle = `font-weight="bold"`
-	noteStyle    = `font-size="12" fill="#59636e"`
+	noteStyle    = `font-size="12" font-weight="normal" fill="#59636e"`
 
 	textColor  = "#1f2328"
 	oursColor  = "#6aa7ea"
@@ -69,56 +92,66 @@ const (
 
 type bar struct {
 	label, color string
-	figures      []float64 // of each run; none if the store is not measured
+	figures      []float64 // of each run
+	remark       string    // follows the median
 }
 
 // A chart is drawn on a white card, which is legible on light and dark pages.
 type chart struct {
 	opts    *options
 	results results
-	pairs   int
+	runs    []int // the number of runs of each panel
 	err     error // the first reason not to write the chart
 	svg     strings.Builder
 }
 
 func writeChart(opts *options, all results) error {
 	c := &chart{opts: opts, results: all}
-	y := c.text(margin, 30, titleStyle, "What a program gets from three nodes") + margin
-	for pair := range slices.Chunk(panels, 2) {
-		y = max(c.panel(margin, y, pair[0]), c.panel(margin+panelWidth, y, pair[1])) + margin
+	y := c.text(margin, 30, titleStyle, "What programs get from three nodes") + margin/2
+	for _, s := range sections {
+		c.rect(margin, y+6, 2*panelWidth-margin, 1, otherColor)
+		y = c.text(margin, y, sectionStyle, s.title) + margin/2
+		for pair := range slices.Chunk(s.panels, 2) {
+			y = max(c.panel(margin, y, pair[0]), c.panel(margin+panelWidth, y, pair[1])) + margin/2
+		}
+		y += margin / 2
 	}
 	y = c.text(margin, y, noteStyle, fmt.Sprintf(
-		"Medians and ranges of %d alternating runs, without TLS. Each panel has its own scale.",
-		c.pairs))
+		"Medians and ranges of %s alternating runs, without TLS. Each panel has its own scale.", c.runCount()))
 	y = c.text(margin, y, noteStyle, chartNotes...)
 	return c.write(opts.chartFile, 2*panelWidth+margin, y)
 }
 
-// writeNodesChart shows only ratios, because the CPU quota decides the rates.
+// writeNodesChart draws ratios, because the CPU quota decides the rates. The median rate follows each ratio.
 func writeNodesChart(opts *options, all results) error {
 	c := &chart{opts: opts, results: all}
-	smallest := fmt.Sprint(plainScalePrefix, zones)
-	base := c.figures(smallest, oursName)
 	var bars []bar
 	for _, nodes := range scaleNodes {
-		ratios := c.figures(fmt.Sprint(plainScalePrefix, nodes), oursName)
-		if c.err != nil {
-			return c.err
-		}
-		for i := range ratios {
-			ratios[i] /= base[i]
-		}
-		bars = append(bars, bar{fmt.Sprint(nodes, " nodes"), oursColor, ratios})
+		rates := c.figures(fmt.Sprint(plainScalePrefix, nodes), oursName)
+		bars = append(bars, bar{label: fmt.Sprint(nodes, " nodes"), color: oursColor, figures: rates})
 	}
-	_, size := c.row(smallest)
+	c.countRuns(plainScalePrefix+"*", bars)
+	if c.err != nil {
+		return c.err
+	}
+	base := slices.Clone(bars[0].figures)
+	for i, b := range bars {
+		bars[i].remark = costRate.format(median(b.figures))
+		for run := range b.figures {
+			b.figures[run] /= base[run]
+		}
+	}
+	_, size := c.row(fmt.Sprint(plainScalePrefix, zones))
 	y := c.text(margin, 30, titleStyle, "Puts a second, relative to three nodes") + margin/2
 	y = c.bars(margin, y, bars, func(ratio float64) string { return formatRatio(ratio) + "×" }) + margin/2
 	y = c.text(margin, y, noteStyle,
-		fmt.Sprintf("Medians and ranges of %d runs. Three replicas, %s keys.", c.pairs, formatCount(size)),
-		fmt.Sprintf("Each node has %d %% of a core and %d calls in flight.", quotaPercent, inFlightPerNode),
-		"The shards stay 8, so their batches grow with the nodes.",
-		"All nodes share one host and its disk.")
-	return c.write(opts.nodesChartFile, panelWidth+2*margin, y)
+		fmt.Sprintf("The load grows with the nodes, from %s to %s calls in flight.",
+			formatCount(inFlightPerNode*zones), formatCount(inFlightPerNode*slices.Max(scaleNodes))),
+		"The batches grow too, because the number of shards stays 8.",
+		fmt.Sprintf("Each node has %d %% of a core. All share one host and its disk.", quotaPercent),
+		fmt.Sprintf("Medians and ranges of %s runs. Three replicas, %s keys.", c.runCount(), formatCount(size)),
+		"A ratio is the median of the runs' ratios, not a ratio of medians.")
+	return c.write(opts.nodesChartFile, panelWidth+3*margin, y)
 }
 
 func (c *chart) row(name string) (r row, size int) {
@@ -135,39 +168,58 @@ func (c *chart) figures(name, store string) (figures []float64) {
 			figures = append(figures, figure)
 		}
 	}
-	c.pairs = cmp.Or(c.pairs, len(runs))
 	var err error
 	switch {
 	case len(runs) == 0:
 		err = fmt.Errorf("no chart: %s has not run on %s", name, store)
 	case len(figures) < max(2, len(runs)):
 		err = fmt.Errorf("no chart: %s needs --pairs 2 or more, without a failure", name)
-	case len(runs) != c.pairs:
-		err = fmt.Errorf("no chart: %s has %d runs on %s, but other rows have %d", name, len(runs), store, c.pairs)
 	}
 	c.err = cmp.Or(c.err, err)
 	return figures
 }
 
-// panel, bars and text take the baseline of their first line, and return that of the next line.
+// countRuns sets c.err unless the bars have the same number of runs. Panels may differ in it, because they can
+// come from several saved files.
+func (c *chart) countRuns(name string, bars []bar) {
+	first := bars[0]
+	c.runs = append(c.runs, len(first.figures))
+	for _, b := range bars {
+		if len(b.figures) != len(first.figures) {
+			c.err = cmp.Or(c.err, fmt.Errorf("no chart: %s has %d runs on %s, but %d on %s",
+				name, len(first.figures), first.label, len(b.figures), b.label))
+		}
+	}
+}
+
+func (c *chart) runCount() string {
+	least, most := slices.Min(c.runs), slices.Max(c.runs)
+	if least == most {
+		return fmt.Sprint(least)
+	}
+	return fmt.Sprint(least, " to ", most)
+}
+
+// panel, bars, text and remarked take the baseline of their first line, and return that of the next line.
 func (c *chart) panel(x, y int, p panel) int {
 	var bars []bar
 	for _, store := range p.stores {
-		b := bar{label: store, color: otherColor}
-		switch {
-		case store == oursName:
-			b.figures, b.color = c.figures(p.row, store), oursColor
-		case p.valkeyRow == "":
-			b.figures = c.figures(p.row, store)
-		case store == valkeyName:
-			b.figures = c.figures(p.valkeyRow, store)
+		name, color := p.row, otherColor
+		switch store {
+		case oursName:
+			color = oursColor
+		case valkeyName:
+			name = cmp.Or(p.valkeyRow, p.row)
 		}
-		bars = append(bars, b)
+		bars = append(bars, bar{label: store, color: color, figures: c.figures(name, store)})
+	}
+	c.countRuns(p.row, bars)
+	if c.err != nil {
+		return y
 	}
 	r, size := c.row(p.row)
-	y = c.text(x, y, headingStyle, p.title)
-	c.text(x, y-3, noteStyle, strings.ReplaceAll(p.detail, "#", formatCount(size)))
-	return c.bars(x, y+linePitch, bars, r.cost.format)
+	y = c.remarked(x, y, headingStyle, p.title, strings.ReplaceAll(p.detail, "#", formatCount(size)))
+	return c.bars(x, y, bars, r.cost.format)
 }
 
 // bars has a linear scale that starts at zero.
@@ -181,16 +233,12 @@ func (c *chart) bars(x, y int, bars []bar, format func(float64) string) int {
 	length := func(figure float64) int { return max(1, int(figure/largest*barWidth)) }
 	for _, b := range bars {
 		c.text(x, y, "", b.label)
-		if len(b.figures) == 0 {
-			y = c.text(left, y, noteStyle, "not measured at this size")
-			continue
-		}
 		least, most := left+length(slices.Min(b.figures)), left+length(slices.Max(b.figures))
 		c.rect(left, y-12, length(median(b.figures)), 15, b.color)
 		c.rect(least, y-5, most-least, 1, textColor)
 		c.rect(least, y-8, 1, 7, textColor)
 		c.rect(most, y-8, 1, 7, textColor)
-		y = c.text(most+8, y, "", format(median(b.figures)))
+		y = c.remarked(most+8, y, "", format(median(b.figures)), b.remark)
 	}
 	return y
 }
@@ -201,6 +249,16 @@ func (c *chart) text(x, y int, style string, lines ...string) int {
 		y += linePitch
 	}
 	return y
+}
+
+// remarked draws a line that ends with a remark in the style of the notes.
+func (c *chart) remarked(x, y int, style, line, remark string) int {
+	if remark == "" {
+		return c.text(x, y, style, line)
+	}
+	fmt.Fprintf(&c.svg, `<text x="%d" y="%d" %s>%s <tspan dx="4" %s>%s</tspan></text>`+"\n",
+		x, y, style, html.EscapeString(line), noteStyle, html.EscapeString(remark))
+	return y + linePitch
 }
 
 func (c *chart) rect(x, y, width, height int, color string) {
