@@ -14,7 +14,7 @@ const SEEDS: u64 = 1400;
 
 /// Cases that have revealed faults of the product or of the simulator: the mark, the mode, and a seed that
 /// reaches the mark. If a change alters the run of a seed, replace the seed.
-const REGRESSIONS: [(Mark, &str, u64); 7] = [
+const REGRESSIONS: [(Mark, &str, u64); 8] = [
     (EnablingBesideRemovedNode, "--members --access", 5),
     (DamageBeforeNewGroup, "--tenants", 22),
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
@@ -22,6 +22,7 @@ const REGRESSIONS: [(Mark, &str, u64); 7] = [
     (NodeRecovered, "--placement", 7_200_018),
     (MemberRemoved, "--placement", 9_500_034),
     (NodeRecovered, "--placement", 9_700_896),
+    (ShardMoved, "--archive --placement", 1_799_409_877_213_559),
 ];
 
 /// What each half of the fixed range must reach.

@@ -1,9 +1,12 @@
 //! The part of the controller that moves shards. It gathers what [`Catalog::moved`] needs.
+//!
+//! Invariant: a step is written only if the node still leads in the term of its observations after a
+//! linearizable read. A deposed leader may have been cut off, and its calls reach the new one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{ShardId, Term};
 use distribkv_cluster::members::Catalog;
 use distribkv_cluster::members::placement::{Holder, Observed, Placement, Timers};
 use distribkv_env::{Env, Instant};
@@ -18,9 +21,10 @@ const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// The wait for the report of a shard. One without a quorum must not stop the moves of the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timers of a leader of the system group. A new leader starts them again.
+/// The timers of a leader of the system group. Each term starts them again.
 #[derive(Default)]
 pub(super) struct Mover {
+    term: Option<Term>,
     timers: Timers,
     observed_at: Option<Instant>,
 }
@@ -33,12 +37,11 @@ impl Mover {
         store: &impl Store,
         since: Instant,
     ) -> Result<bool, MemberError> {
-        let (adopted, identity) = (store.catalog(), store.identity());
-        let leads = store.leader(identity.system_group()).leader == Some(identity.node);
-        let (Some(placement), true) = (adopted.placement(), leads) else {
-            *self = Self::default();
-            return Ok(false);
-        };
+        let (adopted, term) = (store.catalog(), led_term(store));
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+        let (Some(placement), Some(_)) = (adopted.placement(), term) else { return Ok(false) };
         let are_members_steady = env.now().since(since) >= STEADY_AFTER;
         let settled = settled_revisions(env, store, placement).await;
         let (announced, now) = (store.announced(), env.now());
@@ -53,6 +56,9 @@ impl Mover {
         };
         let catalogs = CatalogStore::new(env, store, env.now() + STEP_TIMEOUT);
         let stored = catalogs.read(Consistency::Linearizable).await?;
+        if led_term(store) != term {
+            return Ok(true);
+        }
         // The own node may be unable to adopt a catalog, for example with a full disk.
         let next = match stored.catalog.revision == adopted.revision {
             true => Some(next),
@@ -68,6 +74,13 @@ impl Mover {
         }
         Ok(true)
     }
+}
+
+/// The term in which this node leads the system group.
+fn led_term(store: &impl Store) -> Option<Term> {
+    let identity = store.identity();
+    let known = store.leader(identity.system_group());
+    (known.leader == Some(identity.node)).then_some(known.term)
 }
 
 /// Asks the leaders of the moving shards.

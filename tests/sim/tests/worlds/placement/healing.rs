@@ -85,6 +85,38 @@ fn a_holder_stays_while_the_leader_of_its_shard_hears_it() {
 }
 
 #[test]
+fn a_deposed_controller_does_not_declare_a_member_dead_that_has_returned() {
+    let crash_holder = || {
+        let story = begin(&[""; 5], 1, None);
+        let old = controller(&story);
+        let node = story.holders(SHARD).into_iter().rfind(|it| *it != old).expect("it has three holders");
+        story.cluster.crash(node, Crash::Process);
+        (story, old, node)
+    };
+    // The trial outlasts a wrong verdict, which the next controller revokes at once.
+    let is_on_trial =
+        |story: &Scenario, node: NodeId| story.catalog().placement().is_some_and(|it| it.is_on_trial(node));
+    // An identical run gives the time of the verdict.
+    let (rehearsal, _, node) = crash_holder();
+    let crashed_at = rehearsal.world.time();
+    rehearsal.wait(|it| is_on_trial(it, node));
+    let until_verdict = Duration::from_micros(rehearsal.world.time().0 - crashed_at.0);
+    drop(rehearsal);
+
+    // The controller still takes itself for the leader when the timer expires.
+    let (story, old, node) = crash_holder();
+    story.pass(until_verdict - Duration::from_millis(50));
+    let others: Vec<_> = story.cluster.nodes().into_iter().filter(|it| *it != old).collect();
+    story.cluster.partition(&[old], &others);
+    story.cluster.boot(node);
+    story.pass(DEAD_AFTER / 2);
+    assert_ne!(controller(&story), old);
+    story.cluster.heal_network();
+    story.pass(DEAD_AFTER);
+    assert!(!is_on_trial(&story, node));
+}
+
+#[test]
 fn healing_avoids_a_destination_without_progress() {
     for has_stalled_disk in [true, false] {
         let story = begin(&[""; 5], 1, None);

@@ -87,7 +87,10 @@ impl Timers {
         planted: Planted,
     ) -> Overdue {
         let Some(placement) = catalog.placement() else { return Overdue::default() };
-        let (passed, unfit_after) = (passed.min(GAP_MAX), UNFIT_AFTER.min(placement.dead_after()));
+        // A controller that hears no other member was stopped or is cut off, so no time counts.
+        let is_isolated = announced.len() == 1 && catalog.full_members().count() > 1;
+        let passed = if is_isolated { Duration::ZERO } else { passed.min(GAP_MAX) };
+        let unfit_after = UNFIT_AFTER.min(placement.dead_after());
         let members = || catalog.listed().map(|member| member.id);
         let verdicts = &Verdicts::new(catalog, announced);
         let counts = |node| !placement.is_in_lost_zone(node, catalog, verdicts);

@@ -520,6 +520,18 @@ fn a_holder_is_replaced_after_15_minutes_and_can_then_be_removed() {
 }
 
 #[test]
+fn a_controller_that_hears_no_other_member_declares_none_dead() {
+    let mut cluster = Cluster::placed("    ", 8);
+    cluster.down.extend([2, 3, 4].map(NodeId));
+    let (mut timers, announced) = (Timers::default(), cluster.observed().announced);
+    for _ in 0..=900 {
+        let overdue =
+            timers.observe(&cluster.catalog, &announced, true, Duration::from_secs(1), Planted::NONE);
+        assert_eq!(overdue, Overdue::default());
+    }
+}
+
+#[test]
 fn the_loss_of_one_of_three_zones_moves_none_of_five_replicas() {
     let mut cluster = Cluster::placed("abcabc", 8);
     cluster.place(PlacementChange::to(Replicas::Five)).expect("enough members");
