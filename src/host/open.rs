@@ -101,7 +101,7 @@ impl NodeConfig {
         let of = |max| Permits::new(u32::try_from(max).expect("validated to be few"), cores);
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
-        let budget = MemoryBudget::new(memory_plan(&settings), cores);
+        let budget = MemoryBudget::new(memory_plan(&settings));
         Self {
             settings,
             cores,
@@ -436,7 +436,7 @@ fn runner_config(
         },
         read_mode: if cluster.lease_reads { raft::ReadMode::Lease } else { raft::ReadMode::ReadIndex },
         kv: kv::Limits::DEFAULT,
-        snapshots: busy_snapshots(&settings.node, &budget.plan),
+        snapshots: busy_snapshots(&settings.node, budget.node_memory.plan()),
         permits: permits.clone(),
         disk_reserve_bytes: settings.node.disk_reserve_bytes,
         auto_compaction: match settings.node.retention().expect("the settings are validated") {

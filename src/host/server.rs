@@ -170,7 +170,7 @@ pub fn run_on(
     if node.first_root_password.is_some() {
         access.expect_root();
     }
-    let memory = ClientMemory::of_node(&node.budget.plan, placements.len(), &node.budget.heap);
+    let memory = ClientMemory::of_node(&node.budget.node_memory);
     let shared = Arc::new(Shared {
         node: Arc::new(node),
         options,
@@ -429,7 +429,13 @@ impl ServingCore {
             services: Services::All,
         };
         let (access, memory) = (Arc::clone(&self.shared.access), self.shared.memory.clone());
-        Edge::with_memory(self.env.clone(), store, memory.limit(options), access, memory)
+        Edge::with_memory(
+            self.env.clone(),
+            store,
+            memory.limit(options, self.shared.node.cores as usize),
+            access,
+            memory,
+        )
     }
 
     /// The entry of this node in the catalog.

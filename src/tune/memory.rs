@@ -2,12 +2,12 @@
 
 use distribkv_base::memory::{self, MemoryPlan};
 use distribkv_cluster::config::Settings;
-use distribkv_cluster::place::FULL_SHARES;
 
 /// The memory of an idle process.
 const PROCESS_BYTES: u64 = 32 << 20;
-/// The recent entries that each shard caches.
-const RECENT_BYTES: u64 = 8 << 20;
+/// The read batches of each further lane.
+const LANE_BYTES: u64 = 16 << 20;
+const RECENT_BYTES: u64 = memory::RECENT_BYTES_MIN as u64;
 pub(super) const CACHE_BYTES_MIN: u64 = memory::CACHE_BYTES_MIN as u64;
 const IN_FLIGHT_BYTES: u64 = memory::IN_FLIGHT_BYTES_MIN as u64;
 
@@ -47,22 +47,18 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     PROCESS_BYTES.saturating_add(of_shards).saturating_add(of_cores)
 }
 
-/// The memory that a node may use under load if it has `memory_bytes`. A node with little memory stays far
-/// below [`memory_bytes_max`]: the groups of a core share one limit for their changes and one for their
-/// recent entries, and a cache without a fixed size gives way.
+/// The memory that a node may use under load if it has `memory_bytes`: the sum of the limits in its plan, with
+/// the smallest caches. A node with plenty stays at [`memory_bytes_max`].
 pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
-    let node = &settings.node;
-    let lanes = cores_with_lanes(settings, cores);
+    let (node, lanes) = (&settings.node, cores_with_lanes(settings, cores));
     let plan = MemoryPlan::new(memory_bytes, node.heap_ready_bytes);
-    let shares = lanes.min(FULL_SHARES.into());
-    // The cores flush at half of this sum, and refuse writes when they reach it.
-    let changes = 2 * (plan.memtables as u64).max(node.snapshot_bytes_max * shares);
-    let frozen = changes / lanes * node.snapshots_at_once_max.min(lanes);
-    let recent = (plan.recent_entries as u64).max(RECENT_BYTES * shares);
-    let caches = node.block_cache_bytes.saturating_mul(lanes).max(CACHE_BYTES_MIN * shares);
-    let in_flight = (plan.in_flight as u64).max(IN_FLIGHT_BYTES * cores);
-    let sum = caches.saturating_add(PROCESS_BYTES + changes + frozen + recent + in_flight);
-    sum.min(memory_bytes_max(settings, cores))
+    let core = plan.core(lanes as usize, lanes as usize, node.snapshot_bytes_max as usize);
+    let changes = plan.changes(node.snapshot_bytes_max as usize, false) as u64;
+    let of_lane =
+        node.block_cache_bytes.max(core.cache_min as u64).saturating_add(core.recent_entries as u64);
+    let in_flight = plan.in_flight(cores.max(1) as usize) as u64 * cores;
+    let of_node = PROCESS_BYTES + LANE_BYTES * (lanes - 1) + changes + in_flight;
+    of_lane.saturating_mul(lanes).saturating_add(of_node).min(memory_bytes_max(settings, cores))
 }
 
 #[cfg(test)]
@@ -72,8 +68,8 @@ mod tests {
     #[test]
     fn a_small_node_needs_less_until_its_cores_reach_their_minimums() {
         let mib = |cores, memory: u64| needed_bytes(&Settings::default(), cores, memory << 20) >> 20;
-        assert_eq!([mib(1, 256), mib(1, 512), mib(2, 512), mib(4, 1024)], [216, 392, 400, 768]);
-        assert_eq!([mib(2, 256), mib(4, 512)], [384, 736], "these do not fit");
+        assert_eq!([mib(1, 256), mib(1, 512), mib(2, 512), mib(4, 1024)], [216, 392, 416, 816]);
+        assert_eq!([mib(2, 256), mib(4, 512)], [272, 528], "these do not fit");
         assert_eq!(mib(1, 65_536), memory_bytes_max(&Settings::default(), 1) >> 20);
     }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
 use distribkv_base::memory::MemoryPlan;
+use distribkv_base::node_memory::NodeMemory;
 use distribkv_cluster::config::Settings;
 use distribkv_env::os::usage::Usage;
 use distribkv_env::os::{cgroup, heap};
-use distribkv_shard::tables::MemoryBudget;
 
 use crate::tune::{executors, gather};
 
@@ -81,14 +81,14 @@ pub fn trim_when_due(settings: &Settings) {
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
 }
 
-/// Reports the size of the heap to the budget. Resumes huge pages when it has grown, except on a small node.
-pub fn follow_growth(cores: u32, budget: MemoryBudget) {
-    let MemoryPlan { is_small, heap_short, heap_full, .. } = budget.plan;
+/// Reports the size of the heap. Resumes huge pages when it has grown, except on a small node.
+pub fn follow_growth(cores: u32, node_memory: NodeMemory) {
+    let MemoryPlan { is_small, heap_short, heap_full, .. } = *node_memory.plan();
     let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
             let mut bytes = measure();
-            let keyspaces = budget.heap.keyspaces().load(Ordering::Relaxed);
+            let keyspaces = node_memory.keyspaces().load(Ordering::Relaxed);
             // 0: the kernel does not report the size.
             if !is_small && (bytes == 0 || bytes as u64 > small_heap_bytes(cores, keyspaces)) {
                 heap::resume_huge_pages();
@@ -98,7 +98,7 @@ pub fn follow_growth(cores: u32, budget: MemoryBudget) {
                 heap::trim();
                 bytes = measure();
             }
-            budget.follow_heap(bytes);
+            node_memory.follow_heap(bytes);
             let until_full =
                 Duration::from_millis((heap_full.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
             thread::sleep(until_full.clamp(FULL_CHECK_INTERVAL, TRIM_CHECK_INTERVAL));

@@ -127,7 +127,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
         exit_text: recover::exit_text,
     };
     let mut node = NodeConfig::new(settings, cores);
-    heap::follow_growth(cores, node.budget.clone());
+    heap::follow_growth(cores, node.budget.node_memory.clone());
     node.recovery = recovery;
     node.planted = options.planted;
     node.keyspaces_max =

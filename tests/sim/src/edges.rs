@@ -156,12 +156,12 @@ impl Edges {
             etcd: EtcdOptions { election_timeout: config.election, watches, ..EtcdOptions::DEFAULT },
             services: Services::All,
         };
-        let heap = self.cluster.budget(node).heap;
+        let node_memory = self.cluster.budget(node).node_memory;
         let mut cores = Vec::new();
         for core in 0..config.cores as usize {
             let (runner, ..) = self.cluster.runner_at(node, core)?;
             let (env, store) = self.cluster.store(EdgeCore { node, core })?;
-            let memory = ClientMemory::of_options(&options, &heap);
+            let memory = ClientMemory::of_options(&options, &node_memory);
             let edge = Edge::with_memory(env.clone(), store.clone(), options, Arc::clone(&access), memory);
             if self.follows.keyspaces {
                 env.spawn(edge.clone().serve_keyspaces(KeyspacePorts::default()));

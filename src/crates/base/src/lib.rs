@@ -8,7 +8,7 @@
 //! | [`http2`] | frames and HPACK |
 //! | [`input`] | parsers of addresses, durations and paths |
 //! | [`size`] | sizes in texts for people |
-//! | [`memory`], [`heap`] | the limits that follow from the memory of a node; the pressure on its heap |
+//! | [`memory`], [`node_memory`] | the limits that follow from the memory of a node; the count of its use |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | `level` | the levels of finalization, and their features |
 //! | `sentences` | the texts by which a Clerk recognizes refusals |
@@ -17,7 +17,6 @@
 //! This crate is internal to distribKV, and may change in any release.
 
 pub mod codec;
-pub mod heap;
 pub mod http2;
 pub mod ids;
 pub mod input;
@@ -25,6 +24,7 @@ pub mod keyspace;
 #[doc(hidden)]
 pub mod level;
 pub mod memory;
+pub mod node_memory;
 pub mod planted;
 #[doc(hidden)]
 pub mod sentences;

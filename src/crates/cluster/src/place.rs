@@ -19,6 +19,7 @@
 use std::fmt;
 
 use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
+use distribkv_base::memory::FULL_SHARES;
 use distribkv_state::machine::Kind;
 
 use crate::config::CLUSTER_NODES_MAX;
@@ -117,9 +118,6 @@ pub fn legend(group: ShardId, shards: u32) -> Option<String> {
         GroupKind::System => Some(format!("shard {group} is the system group")),
     }
 }
-
-/// The number of cores and lanes that get the full minimum of memory and disk space for created keyspaces.
-pub const FULL_SHARES: u32 = 8;
 
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,6 @@ use crate::engine::table::{BlockHandle, TableError, TableIndex};
 use crate::engine::values::LiveValues;
 use crate::engine::{Frozen, Retired, Run};
 pub use crate::kv::Config;
-pub use crate::mvcc::WINDOW_BYTES_MIN;
 use crate::{kv, mvcc};
 
 /// The state machine that a group runs.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use distribkv_base::heap::HeapPressure;
 use distribkv_base::ids::NodeId;
+use distribkv_base::node_memory::HeapPressure;
 use distribkv_env::Env as _;
 use distribkv_shard::tables::MemoryBudget;
 
@@ -16,7 +16,7 @@ const PAUSE_MS_MAX: u64 = 2000;
 impl Cluster {
     /// Sets the pressure of a running node, until its next start.
     pub fn set_pressure(&self, node: NodeId, level: HeapPressure) {
-        report_heap(&self.budget(node), level);
+        self.budget(node).node_memory.simulate(level);
     }
 
     /// Lets the nodes that start from now on draw their pressure, again and again.
@@ -37,20 +37,7 @@ impl Cluster {
 
 async fn vary(env: SimEnv, budget: MemoryBudget) {
     loop {
-        report_heap(&budget, LEVELS[env.random() as usize % LEVELS.len()]);
+        budget.node_memory.simulate(LEVELS[env.random() as usize % LEVELS.len()]);
         env.sleep(Duration::from_millis(env.random() % PAUSE_MS_MAX)).await;
-    }
-}
-
-/// Reports sizes of the heap as the server does, until the pressure has this level.
-fn report_heap(budget: &MemoryBudget, level: HeapPressure) {
-    match level {
-        HeapPressure::Normal => {
-            while budget.heap.is(HeapPressure::Short) {
-                budget.follow_heap(0);
-            }
-        }
-        HeapPressure::Short => budget.follow_heap(budget.plan.heap_short + 1),
-        HeapPressure::Full => budget.follow_heap(budget.plan.heap_full + 1),
     }
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use distribkv_base::heap::HeapPressure;
 use distribkv_base::ids::NodeId;
+use distribkv_base::node_memory::HeapPressure;
 use distribkv_env::metrics::Metric;
 use distribkv_shard::route::call::Request;
 use distribkv_state::kv::{Command, Previous, Write};

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::heap::HeapGauge;
 use distribkv_base::ids::CoreId;
+use distribkv_base::node_memory::NodeMemory;
 use distribkv_client::tls::{Expiry, NodeTls};
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
@@ -78,7 +78,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Some limits contradict each other.
     #[must_use]
     pub fn with_access(env: E, store: S, options: EdgeOptions, access: Arc<NodeAccess>) -> Self {
-        let memory = ClientMemory::of_options(&options, &HeapGauge::default());
+        let memory = ClientMemory::of_options(&options, &NodeMemory::default());
         Self::with_memory(env, store, options, access, memory)
     }
 

@@ -134,7 +134,7 @@ impl<E: Env, S: Store> Tenants<E, S> {
             if is_new || retry_at.is_some_and(|at| at <= env.now()) {
                 followed = Some(Arc::clone(&catalog));
                 let keyspaces = catalog.keyspaces().all().len();
-                edge.scope().memory().heap.keyspaces().store(keyspaces, Ordering::Relaxed);
+                edge.scope().memory().node_memory.keyspaces().store(keyspaces, Ordering::Relaxed);
                 self.adopt(&catalog, env.now());
                 self.bindings.follow(&catalog, env);
                 let are_bound = self.ports.follow(edge, &catalog);

@@ -29,7 +29,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use distribkv_base::heap::{HeapGauge, HeapPressure};
+use distribkv_base::node_memory::{HeapPressure, MemoryClaim, NodeMemory, Use};
 use distribkv_shard::share::Share;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -43,6 +43,8 @@ const FULL_GUARANTEE_MULTIPLE_MAX: usize = 3;
 const REDUCED_GUARANTEE_BYTES: usize = 8 << 10;
 /// The fraction of each limit that a bulk load leaves free.
 const SHORT_CALL_SHARE: usize = 16;
+/// All cores write the count of the node, so small changes stay local.
+const PUBLISHED_STEP_BYTES: usize = 1 << 20;
 
 /// The announced lengths of admitted uploads may add up to a quarter of a limit. The rest is for tasks,
 /// answers and the first bytes of waiting uploads.
@@ -74,15 +76,17 @@ struct Counter {
     uploads: Arc<Semaphore>,
     /// For a connection to a created keyspace: the bytes of that keyspace on this core.
     keyspace: Option<Rc<Counter>>,
-    heap: HeapGauge,
+    /// For a core: its reserved bytes in the count of the node.
+    claim: MemoryClaim,
 }
 
 impl Counter {
-    fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>, heap: HeapGauge) -> Rc<Self> {
+    fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>, node_memory: &NodeMemory) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
         let (excess, delayed, bytes_max) = (Cell::new(0), Cell::new(0), Cell::new(bytes_max));
-        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace, heap })
+        let claim = node_memory.claim(Use::Clients);
+        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace, claim })
     }
 
     /// The bytes that count against every client.
@@ -103,6 +107,14 @@ impl Counter {
 
     fn free(&self) -> usize {
         self.bytes_max.get().saturating_sub(self.counted())
+    }
+
+    /// Publishes the reserved bytes of a core when they have changed by a step.
+    #[inline]
+    fn publish(&self) {
+        if self.reserved.get().abs_diff(self.claim.get()) >= PUBLISHED_STEP_BYTES {
+            self.claim.set(self.reserved.get());
+        }
     }
 
     /// Wakes the first waiting task. That task wakes the next one after its reservation.
@@ -131,18 +143,18 @@ impl CoreBudget {
     /// Creates the budget of a core.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self::of_node(bytes_max, HeapGauge::default())
+        Self::of_node(bytes_max, &NodeMemory::default())
     }
 
-    pub(crate) fn of_node(bytes_max: usize, heap: HeapGauge) -> Self {
-        Self { core: Counter::new(bytes_max, None, heap), keyspace: None }
+    pub(crate) fn of_node(bytes_max: usize, node_memory: &NodeMemory) -> Self {
+        Self { core: Counter::new(bytes_max, None, node_memory), keyspace: None }
     }
 
     /// Creates the part of a created keyspace. Its uploads get half of the core's permits.
     pub(crate) fn of_keyspace(&self) -> Self {
         Self {
             core: Rc::clone(&self.core),
-            keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None, self.core.heap.clone())),
+            keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None, self.core.claim.node_memory())),
         }
     }
 
@@ -158,7 +170,7 @@ impl CoreBudget {
     /// Creates the budget of a new connection.
     #[must_use]
     pub fn connection(&self, bytes_max: usize) -> Budget {
-        let connection = Counter::new(bytes_max, self.keyspace.clone(), self.core.heap.clone());
+        let connection = Counter::new(bytes_max, self.keyspace.clone(), self.core.claim.node_memory());
         Budget { connection, core: Rc::clone(&self.core) }
     }
 }
@@ -235,11 +247,11 @@ impl Budget {
     fn strains_heap(&self) -> bool {
         let keyspace = self.connection.keyspace.as_ref();
         keyspace.is_some_and(|own| own.reserved.get() > self.core.bytes_max.get() / 4)
-            && self.heap().is(HeapPressure::Full)
+            && self.node_memory().is(HeapPressure::Full)
     }
 
-    pub(crate) fn heap(&self) -> &HeapGauge {
-        &self.core.heap
+    pub(crate) fn node_memory(&self) -> &NodeMemory {
+        self.core.claim.node_memory()
     }
 
     fn guarantees(&self, bytes: usize) -> bool {
@@ -309,6 +321,7 @@ impl Budget {
         if let Some(own) = &self.connection.keyspace {
             self.core.set_part(own, own.reserved.get() + bytes);
         }
+        self.core.publish();
         Reservation { budget: self.clone(), bytes, pooled: None, upload: None }
     }
 
@@ -470,6 +483,7 @@ impl Drop for Reservation {
             counter.reserved.set(reserved - self.bytes);
             counter.wake_first();
         }
+        self.budget.core.publish();
     }
 }
 
@@ -478,6 +492,16 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
+
+    #[test]
+    fn bytes_in_flight_count_in_the_memory_of_the_node() {
+        let node_memory = NodeMemory::default();
+        let budget = CoreBudget::of_node(32 << 20, &node_memory).of_keyspace().connection(16 << 20);
+        let unread = Vec::from_iter((0..64).map(|_| budget.force_reserve(64 << 10)));
+        assert_eq!(node_memory.sum(Use::Clients), 4 << 20);
+        drop(unread);
+        assert_eq!(node_memory.sum(Use::Clients), 0);
+    }
 
     #[test]
     fn a_bulk_load_leaves_room_for_short_calls() {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use distribkv_base::heap::{HeapGauge, HeapPressure};
+use distribkv_base::node_memory::{HeapPressure, MemoryClaim, NodeMemory, Use};
 use distribkv_shard::share::Share;
 use tokio::sync::oneshot;
 
@@ -45,11 +45,10 @@ pub(crate) struct Pool(Arc<Mutex<PoolState>>);
 #[derive(Debug)]
 struct PoolState {
     free: usize,
-    used: usize,
+    used: MemoryClaim,
     held: BTreeMap<Holder, usize>,
     /// In the order of their turns. Each belongs to an open call, or is removed soon.
     waiting: Vec<Waiting>,
-    heap: HeapGauge,
 }
 
 #[derive(Debug)]
@@ -68,8 +67,8 @@ impl PoolState {
 
     fn is_in_the_way(&self, client: &Holder) -> bool {
         matches!(client, Holder::Keyspace(_))
-            && self.held.get(client).is_some_and(|held| *held > (self.free + self.used) / 4)
-            && (self.heap.is(HeapPressure::Full)
+            && self.held.get(client).is_some_and(|held| *held > (self.free + self.used.get()) / 4)
+            && (self.used.node_memory().is(HeapPressure::Full)
                 || self.waiting.iter().any(|next| next.holders[1] != *client && !next.sender.is_closed()))
     }
 
@@ -77,7 +76,8 @@ impl PoolState {
         if !self.admits(holders, bytes, SHARES) || self.is_in_the_way(&holders[1]) {
             return false;
         }
-        (self.free, self.used) = (self.free - bytes, self.used + bytes);
+        self.free -= bytes;
+        self.used.set(self.used.get() + bytes);
         if bytes > 0 {
             for holder in holders {
                 *self.held.entry(holder.clone()).or_default() += bytes;
@@ -88,7 +88,8 @@ impl PoolState {
 
     /// Releases bytes, and returns the waiting allocations that were admitted in turn.
     fn release(&mut self, holders: &Holders, bytes: usize) -> Vec<Waiting> {
-        (self.free, self.used) = (self.free + bytes, self.used - bytes);
+        self.free += bytes;
+        self.used.set(self.used.get() - bytes);
         for holder in holders {
             let held = self.held.get_mut(holder).expect("the holder has allocated these bytes");
             *held -= bytes;
@@ -113,24 +114,23 @@ impl PoolState {
 }
 
 impl Pool {
-    pub(crate) fn new(bytes: usize, heap: &HeapGauge) -> Self {
+    pub(crate) fn new(bytes: usize, node_memory: &NodeMemory) -> Self {
         Self(Arc::new(Mutex::new(PoolState {
             free: bytes,
-            used: 0,
+            used: node_memory.claim(Use::Clients),
             held: BTreeMap::new(),
             waiting: Vec::new(),
-            heap: heap.clone(),
         })))
     }
 
     /// The allocated bytes.
     pub fn used(&self) -> usize {
-        self.state().used
+        self.state().used.get()
     }
 
     pub fn size(&self) -> usize {
         let state = self.state();
-        state.free + state.used
+        state.free + state.used.get()
     }
 
     pub(crate) fn is_in_the_way(&self, keyspace: u64) -> bool {
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn every_client_leaves_room_for_the_next() {
-        let pool = Pool::new(3200, &HeapGauge::default());
+        let pool = Pool::new(3200, &NodeMemory::default());
         let all =
             [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")].map(|(id, user)| filled(&pool, id, user));
         assert_eq!(all.each_ref().map(|allocation| allocation.bytes), [2400, 400, 0, 300, 75]);
@@ -239,18 +239,20 @@ mod tests {
 
     #[test]
     fn a_keyspace_with_a_quarter_gets_no_more_while_the_heap_is_full() {
-        let heap = HeapGauge::default();
-        let pool = Pool::new(400, &heap);
+        let node_memory = NodeMemory::default();
+        let pool = Pool::new(400, &node_memory);
         let (mut large, mut small) = (pool.open(1, Holder::Keyspace(1)), pool.open(2, Holder::Keyspace(2)));
-        heap.set(HeapPressure::Full);
+        node_memory.simulate(HeapPressure::Full);
         assert!(large.try_grow(101) && !large.try_grow(1) && small.try_grow(1));
-        heap.set(HeapPressure::Short);
+        assert_eq!(node_memory.sum(Use::Clients), 102);
+        node_memory.simulate(HeapPressure::Short);
         assert!(large.try_grow(1));
     }
 
     #[test]
     fn a_waiting_client_delays_no_other() {
-        let (pool, mut context) = (Pool::new(400, &HeapGauge::default()), Context::from_waker(Waker::noop()));
+        let (pool, mut context) =
+            (Pool::new(400, &NodeMemory::default()), Context::from_waker(Waker::noop()));
         let mut first = filled(&pool, 1, "a");
         let (mut same, mut other) =
             (pool.open(1, Holder::User("a".into())), pool.open(2, Holder::Host(None)));

@@ -29,8 +29,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use distribkv_base::heap::{HeapPressure, UnreadBytes};
 use distribkv_base::ids::ClusterId;
+use distribkv_base::node_memory::{HeapPressure, MemoryClaim, Use};
 use distribkv_client::wire::v1;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
@@ -129,7 +129,7 @@ struct PipelineState<O> {
     budget: Budget,
     out: RefCell<BytesMut>,
     /// The answers that wait for room in `out`. Their operations count as unanswered.
-    backlog: RefCell<VecDeque<(Answer, Option<UnreadBytes>)>>,
+    backlog: RefCell<VecDeque<(Answer, MemoryClaim)>>,
     /// The unanswered operations, by the number of their submission.
     operations: RefCell<Slab<Operation>>,
     bytes: Cell<usize>,
@@ -178,7 +178,8 @@ impl<O: PipelineOrder> PipelineState<O> {
             if self.is_full.get() {
                 while let Some(answer) = self.next_answer(context) {
                     let bytes = answer.1.as_ref().map_or(0, |result| result.encoded_len());
-                    let unread = (bytes > ANSWER_BYTES_SHORT).then(|| self.budget.heap().count_unread(bytes));
+                    let unread = self.budget.node_memory().claim(Use::UnreadAnswers);
+                    unread.set(if bytes > ANSWER_BYTES_SHORT { bytes } else { 0 });
                     self.backlog.borrow_mut().push_back((answer, unread));
                 }
                 return;
@@ -200,7 +201,7 @@ impl<O: PipelineOrder> PipelineState<O> {
             Ok(answered) => answer::operation(self.cluster, answered),
             Err(failure) => Err(Status::of_failure(&failure)),
         };
-        let lacks_memory = self.budget.heap().is(HeapPressure::Full)
+        let lacks_memory = self.budget.node_memory().is(HeapPressure::Full)
             && (self.backlog.borrow().len() >= KEPT_ANSWERS_MIN || self.budget.is_overdrawn());
         if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
             // Not even a read is refused, because later operations may have been applied.
@@ -382,8 +383,8 @@ fn decode<E: Env, S: Store>(
 mod tests {
     use std::task::Waker;
 
-    use distribkv_base::heap::HeapGauge;
     use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
+    use distribkv_base::node_memory::NodeMemory;
     use distribkv_shard::route::call::{Answered, Body, Failure, Request};
     use distribkv_state::kv::{KeyValue, QueryAnswer};
 
@@ -421,8 +422,8 @@ mod tests {
     }
 
     /// A stream that encodes answers up to `bytes_max`, and whose operations are all answered.
-    fn answered(bytes_max: usize, heap: &HeapGauge) -> PipelineState<AllAnswered> {
-        let budget = CoreBudget::of_node(1 << 30, heap.clone()).connection(1 << 30);
+    fn answered(bytes_max: usize, node_memory: &NodeMemory) -> PipelineState<AllAnswered> {
+        let budget = CoreBudget::of_node(1 << 30, node_memory).connection(1 << 30);
         let state = PipelineState {
             order: AllAnswered { next: Cell::new(0), value: vec![7; VALUE_BYTES].into() },
             cluster: ClusterId(1),
@@ -455,25 +456,25 @@ mod tests {
         for (level, expected) in
             [(HeapPressure::Short, ANSWERS as usize - 1), (HeapPressure::Full, KEPT_ANSWERS_MIN)]
         {
-            let heap = HeapGauge::default();
-            heap.set(level);
-            let state = answered(VALUE_BYTES, &heap);
+            let node_memory = NodeMemory::default();
+            node_memory.simulate(level);
+            let state = answered(VALUE_BYTES, &node_memory);
             state.collect(&mut Context::from_waker(Waker::noop()));
             let kept = state.backlog.borrow().iter().filter(|((_, outcome), _)| outcome.is_ok()).count();
             assert_eq!(kept, expected, "{level:?}");
             assert!(
-                (kept * VALUE_BYTES..(kept + 1) * VALUE_BYTES).contains(&heap.unread_bytes()),
-                "{heap:?}"
+                (kept * VALUE_BYTES..(kept + 1) * VALUE_BYTES).contains(&node_memory.sum(Use::UnreadAnswers)),
+                "{node_memory:?}"
             );
             drop(state);
-            assert_eq!(heap.unread_bytes(), 0);
+            assert_eq!(node_memory.sum(Use::UnreadAnswers), 0);
         }
     }
 
     #[test]
     fn encoded_answers_are_limited_while_the_client_does_not_read() {
         let bytes_max = 4 * VALUE_BYTES;
-        let state = answered(bytes_max, &HeapGauge::default());
+        let state = answered(bytes_max, &NodeMemory::default());
         let mut context = Context::from_waker(Waker::noop());
         let mut taken = 0;
         loop {

@@ -1,17 +1,14 @@
-//! The memory for the things that clients can make a node store, within its [`MemoryPlan`].
+//! The memory for the things that clients can make a node store, within its plan.
 
 use std::sync::Arc;
 
-use distribkv_base::heap::HeapGauge;
-use distribkv_base::memory::{EVENT_BYTES_MIN, IN_FLIGHT_BYTES_MIN, MemoryPlan};
+use distribkv_base::node_memory::NodeMemory;
 use distribkv_env::metrics::{Metric, Readings};
 
 use super::options::EdgeOptions;
-use crate::limits::EdgeLimits;
 use crate::limits::pool::Pool;
 use crate::limits::rate_limit::RateLimiters;
 use crate::limits::snapshot_turns::SnapshotTurns;
-use crate::watch::WatchLimits;
 
 /// The memory of an answer while it is built and encoded, as a multiple of its weight. Short keys take twice
 /// their weight in a list, and the encoding is a further copy.
@@ -22,54 +19,47 @@ const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
 pub struct ClientMemory {
-    pub(crate) heap: HeapGauge,
+    pub(crate) node_memory: NodeMemory,
     pub(crate) answers: Pool,
     pub(crate) long_calls: Pool,
     pub(crate) snapshots: Arc<SnapshotTurns>,
     pub(crate) rate_limiters: Arc<RateLimiters>,
-    /// The bytes in flight of each core.
-    core_bytes: usize,
-    /// The events of each core.
-    event_bytes: usize,
 }
 
 impl ClientMemory {
-    pub fn of_node(plan: &MemoryPlan, cores: usize, heap: &HeapGauge) -> Self {
+    fn new(answer_bytes: usize, long_call_bytes: usize, node_memory: &NodeMemory) -> Self {
         Self {
-            heap: heap.clone(),
-            answers: Pool::new(plan.large_answers, heap),
-            long_calls: Pool::new(plan.long_calls, heap),
+            node_memory: node_memory.clone(),
+            answers: Pool::new(answer_bytes, node_memory),
+            long_calls: Pool::new(long_call_bytes, node_memory),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
-            core_bytes: (plan.in_flight / cores)
-                .clamp(IN_FLIGHT_BYTES_MIN, EdgeLimits::DEFAULT.core_bytes_max),
-            event_bytes: (plan.watch_events / cores)
-                .clamp(EVENT_BYTES_MIN, WatchLimits::DEFAULT.event_bytes_max),
         }
     }
 
-    /// The limits of an edge that has no plan.
-    pub fn of_options(EdgeOptions { limits, etcd, .. }: &EdgeOptions, heap: &HeapGauge) -> Self {
-        Self {
-            heap: heap.clone(),
-            answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER), heap),
-            long_calls: Pool::new(etcd.watches.watcher_bytes_max, heap),
-            snapshots: Arc::default(),
-            rate_limiters: Arc::default(),
-            core_bytes: limits.core_bytes_max,
-            event_bytes: etcd.watches.event_bytes_max,
-        }
+    pub fn of_node(node_memory: &NodeMemory) -> Self {
+        Self::new(node_memory.plan().large_answers, node_memory.plan().long_calls, node_memory)
     }
 
-    /// Replaces the limits that follow from the memory.
-    pub fn limit(&self, mut options: EdgeOptions) -> EdgeOptions {
-        options.limits.core_bytes_max = self.core_bytes;
-        options.etcd.answer_bytes_max = self.answers.size() / POOL_PER_ANSWER;
+    /// The pools of an edge whose limits do not follow from the plan.
+    pub fn of_options(EdgeOptions { etcd, .. }: &EdgeOptions, node_memory: &NodeMemory) -> Self {
+        Self::new(
+            etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER),
+            etcd.watches.watcher_bytes_max,
+            node_memory,
+        )
+    }
+
+    /// Replaces the limits that follow from the plan, for one of this number of cores.
+    pub fn limit(&self, mut options: EdgeOptions, cores: usize) -> EdgeOptions {
+        let plan = self.node_memory.plan();
+        options.limits.core_bytes_max = plan.in_flight(cores);
+        options.etcd.answer_bytes_max = plan.large_answers / POOL_PER_ANSWER;
         let watches = &mut options.etcd.watches;
-        watches.watcher_bytes_max = self.long_calls.size();
-        watches.event_bytes_max = self.event_bytes;
-        watches.window_bytes_max = watches.window_bytes_max.min(self.event_bytes / 4);
-        watches.cache_bytes_max = watches.cache_bytes_max.min(self.event_bytes / 4);
+        watches.watcher_bytes_max = plan.long_calls;
+        watches.event_bytes_max = plan.watch_events(cores);
+        watches.window_bytes_max = watches.window_bytes_max.min(watches.event_bytes_max / 4);
+        watches.cache_bytes_max = watches.cache_bytes_max.min(watches.event_bytes_max / 4);
         options
     }
 
@@ -84,20 +74,27 @@ impl ClientMemory {
 
 #[cfg(test)]
 mod tests {
+    use distribkv_base::memory::MemoryPlan;
+
     use super::*;
     use crate::grpc::method::Services;
+    use crate::limits::EdgeLimits;
     use crate::scope::options::EtcdOptions;
+    use crate::watch::WatchLimits;
 
     #[test]
     fn the_limits_follow_from_the_memory() {
         let mebibytes = |memory: u64, cores| {
-            let memory = ClientMemory::of_node(&MemoryPlan::new(memory, 0), cores, &HeapGauge::default());
-            let EdgeOptions { limits, etcd, .. } = memory.limit(EdgeOptions {
-                limits: EdgeLimits::DEFAULT,
-                kv_limits: distribkv_state::kv::Limits::DEFAULT,
-                etcd: EtcdOptions::DEFAULT,
-                services: Services::All,
-            });
+            let memory = ClientMemory::of_node(&NodeMemory::new(MemoryPlan::new(memory, 0)));
+            let EdgeOptions { limits, etcd, .. } = memory.limit(
+                EdgeOptions {
+                    limits: EdgeLimits::DEFAULT,
+                    kv_limits: distribkv_state::kv::Limits::DEFAULT,
+                    etcd: EtcdOptions::DEFAULT,
+                    services: Services::All,
+                },
+                cores,
+            );
             assert!(limits.is_consistent() && etcd.watches.is_consistent(), "{limits:?}, {etcd:?}");
             let WatchLimits { watcher_bytes_max, event_bytes_max, .. } = etcd.watches;
             [etcd.answer_bytes_max, watcher_bytes_max, limits.core_bytes_max, event_bytes_max]

@@ -101,7 +101,7 @@ impl<E: Env, S: Store> Scope<E, S> {
     ) -> Self {
         let handle = Keyspace::new(env.clone(), store.clone());
         handle.set_delete_memory(options.etcd.delete_bytes_max());
-        let budget = CoreBudget::of_node(options.limits.core_bytes_max, memory.heap.clone());
+        let budget = CoreBudget::of_node(options.limits.core_bytes_max, &memory.node_memory);
         let served = ServedKeyspace::new(None, handle, Access::new(access, None), budget);
         let counters = CallCounters::of_env(env.clone());
         let (tls, keyspace_ports, refusals, audit, waiters, gatherer) = Default::default();

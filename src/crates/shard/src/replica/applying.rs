@@ -207,7 +207,7 @@ impl Applying {
                 purpose: ReadPurpose::Apply,
                 first,
                 last,
-                bytes_max: turn.config.limits.fetch_bytes_max.min(storage.copy_bytes_max()),
+                bytes_max: turn.config.limits.fetch_bytes_max.min(storage.memory().charge.copy_bytes_max()),
             });
         }
     }

@@ -135,7 +135,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         let Self { cx, service, .. } = self;
         match demand {
             Demand::Entry(_) => {
-                if let Some(refusal) = service.refuse(&call.request, self.storage.lease_bytes_max, cx) {
+                if let Some(refusal) = service.refuse(&call.request, cx) {
                     cx.reply(&caller, refusal);
                 } else if self.proposals.propose(&call.request, caller, cx) {
                     service.proposed(&call.request, cx.raft);

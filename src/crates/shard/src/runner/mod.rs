@@ -58,6 +58,7 @@ use crate::storage::group::Resources;
 use crate::storage::log_holds::LogHolds;
 use crate::storage::memory::MemoryBudget;
 use crate::storage::shared::{Replicas, StateDamage};
+use crate::storage::shares::Bulk;
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
 use crate::turn::end::RunEnd;
 use crate::turn::{LogRead, ReadPurpose, Watch};
@@ -100,7 +101,8 @@ impl<E: Env> Runner<E> {
         let cache = BlockCache::new(config.snapshots.cache_bytes_max);
         cache.borrow_mut().planted = config.planted;
         let pace = Rc::new(Pace::new(config.snapshots));
-        let resources = Resources { lanes, cache, pace, memtables: Rc::default(), waiters: Rc::default() };
+        let bulk = Rc::new(Bulk::unlimited().into());
+        let resources = Resources { lanes, cache, pace, bulk, budget: MemoryBudget::default() };
         let mut replicas = BTreeMap::new();
         for start in starts {
             let shard = start.shard;
@@ -123,7 +125,7 @@ impl<E: Env> Runner<E> {
         Ok(Self { env, core, storage, wake, outgoing, stages: Stages::default() })
     }
 
-    /// Sizes the event window by the node's budget, and the cache too unless it has a fixed size.
+    /// Replaces the default budget before the core runs. It also sizes the cache, unless that has a fixed size.
     #[doc(hidden)]
     pub fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
         self.storage.set_memory_budget(budget, cache_bytes);

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// - an eighth of the size of the files, after `every`;
 /// - any change at all, after 16 times `every`, or if the log would otherwise keep more than
 ///   `log_segments_max` segments, or ended segments although it has not filled one for `every`;
-/// - any size, if the memtables of its core have used up their budget.
+/// - any size, if the memtables of the node have used up their budget.
 ///
 /// The first flush after a start is due up to twice as soon, so that shards with equal write loads do not
 /// flush at the same time. Changes are counted by their size in memory: 1.4 times the data, with 16-byte keys

@@ -184,16 +184,11 @@ impl Service {
     }
 
     /// The answer to a change that must not be proposed, as in a mirror.
-    pub(crate) fn refuse(
-        &mut self,
-        request: &Request,
-        lease_bytes_max: usize,
-        cx: &mut Context<'_, '_>,
-    ) -> Option<CallResult> {
+    pub(crate) fn refuse(&mut self, request: &Request, cx: &mut Context<'_, '_>) -> Option<CallResult> {
         match (self, request) {
             (Self::Native(native), Request::Command(command)) => native.refuse(command, cx),
             (Self::Native(_), _) => None,
-            (Self::Etcd(etcd), _) => etcd.refuse(demand::etcd_command(request)?, lease_bytes_max),
+            (Self::Etcd(etcd), _) => etcd.refuse(demand::etcd_command(request)?, cx.storage.memory()),
         }
     }
 

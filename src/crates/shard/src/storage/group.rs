@@ -5,7 +5,6 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distribkv_base::ids::{Index, LaneId, ShardId};
 use distribkv_cluster::place::GroupKind;
@@ -26,22 +25,23 @@ use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::log_holds::NOT_HELD;
+use crate::storage::memory::{GroupMemory, MemoryBudget};
 use crate::storage::merges::Merges;
-use crate::storage::shares::{Memtables, Rate, WaiterMemory};
+use crate::storage::shares::{Bulk, Rate};
 use crate::storage::skipped_keys::SkippedKeys;
 use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
 use crate::storage::stored::Stored;
 use crate::storage::transfer::served::Served;
-use crate::storage::unflushed::{Changes, Charge};
+use crate::storage::unflushed::Changes;
 
 /// What the groups of a core share.
 pub(crate) struct Resources<E: Env> {
     pub(crate) lanes: BTreeMap<LaneId, Lane<E>>,
     pub(crate) cache: SharedCache,
     pub(crate) pace: Rc<Pace>,
-    pub(crate) memtables: Rc<Cell<Memtables>>,
-    pub(crate) waiters: Rc<WaiterMemory>,
+    pub(crate) bulk: Rc<Cell<Bulk>>,
+    pub(crate) budget: MemoryBudget,
 }
 
 pub(crate) struct GroupStorage<E: Env> {
@@ -74,19 +74,11 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(crate) waits_for_heads: bool,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
-    pub(crate) charge: Charge,
+    pub(crate) memory: GroupMemory,
     pub(super) writes: Writes,
-    /// The memory of its leases from which a leader proposes no further one.
-    pub(crate) lease_bytes_max: usize,
-    pub(super) answer_share: Option<AnswerShare>,
-    /// The unwritten bytes of its lane from which a follower drops large appends.
-    pub(crate) log_queue_bytes_max: usize,
-    /// The memory that the indexes of small blocks may take.
-    pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
     is_paused: bool,
-    memtables: Rc<Cell<Memtables>>,
-    waiters: Rc<WaiterMemory>,
+    bulk: Rc<Cell<Bulk>>,
 }
 
 /// What the next entry of a group waits for. Of several reasons, the first one is reported.
@@ -119,33 +111,6 @@ pub(crate) struct Load {
     pub(crate) grows: bool,
     /// It renews keys, and so copies their values.
     pub(crate) renews: bool,
-}
-
-/// The memory for the stored answers of one shard.
-pub(crate) struct AnswerShare {
-    pub(crate) bytes: usize,
-    /// The bytes that all shards of the node have above their shares.
-    pub(crate) excess: Arc<AtomicUsize>,
-    pub(crate) excess_max: usize,
-    /// The part of `excess` that this shard has.
-    pub(crate) own_excess: Cell<usize>,
-}
-
-impl AnswerShare {
-    /// Publishes the bytes that the shard uses.
-    pub(crate) fn publish(&self, used: usize) {
-        let excess = used.saturating_sub(self.bytes);
-        let before = self.own_excess.replace(excess);
-        if excess != before {
-            self.excess.fetch_add(excess.wrapping_sub(before), Ordering::Relaxed);
-        }
-    }
-}
-
-impl Drop for AnswerShare {
-    fn drop(&mut self) {
-        self.publish(0);
-    }
 }
 
 /// How much a group writes.
@@ -194,20 +159,15 @@ impl<E: Env> GroupStorage<E> {
             waits_for_heads: false,
             flushes,
             disk: DiskSpace::default(),
-            charge: Charge::unlimited(),
+            memory: GroupMemory::new(&resources.budget),
             writes: Writes::default(),
-            lease_bytes_max: usize::MAX,
-            answer_share: None,
-            log_queue_bytes_max: usize::MAX,
-            small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
             is_paused: false,
-            waiters: Rc::clone(&resources.waiters),
             // No load may delay the revocation of a permission.
-            memtables: if group.kind == GroupKind::System {
-                Rc::default()
+            bulk: if group.kind == GroupKind::System {
+                Rc::new(Bulk::unlimited().into())
             } else {
-                Rc::clone(&resources.memtables)
+                Rc::clone(&resources.bulk)
             },
         }
     }
@@ -218,16 +178,16 @@ impl<E: Env> GroupStorage<E> {
 
     /// Whether the node has so many groups that it limits the sum of their entries.
     pub(crate) fn has_many_groups(&self) -> bool {
-        self.log_queue_bytes_max < usize::MAX
+        self.memory.log_queue_bytes_max < usize::MAX
     }
 
     pub(crate) fn merges(&self) -> &Merges {
         &self.merges
     }
 
-    /// The size of the memtable for its limits, which includes the pressure of the core's other groups.
+    /// The size of the memtable for its limits, which includes the pressure of the node's other groups.
     fn counted_bytes(&self, state: &dyn Machine, settings: &Snapshots) -> usize {
-        self.memtables.get().counted_bytes(
+        self.memory.charge.counted_bytes(
             state.memtable_bytes(),
             self.writes.is_light,
             settings.memtable_bytes_max(),
@@ -239,19 +199,18 @@ impl<E: Env> GroupStorage<E> {
     pub(super) fn is_crowded(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
         let counted = self.counted_bytes(state, settings);
         (counted > state.memtable_bytes() && settings.is_flush_late(counted))
-            || self.charge.needs_flush()
-            || self.charge.is_nearly_full()
+            || self.memory.charge.needs_flush()
     }
 
     /// Whether the next entry may begin.
     pub(crate) fn may_apply(&self, state: &dyn Machine, settings: &Snapshots) -> Result<(), Wait> {
-        let sum = self.memtables.get();
-        let needs_spill = sum.is_bulk_full(|| state.bulk_bytes()) || is_flush_overdue(state);
+        let sum = self.bulk.get();
+        let needs_spill = sum.needs_spill(|| state.bulk_bytes()) || is_flush_overdue(state);
         // Deletes free a full disk, so they stay in memory if a spill could take the space of the next flush.
         let spill_fits = || self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2));
         if needs_spill && !self.flushes.found_disk_full() && spill_fits() {
             Err(Wait::Spill)
-        } else if self.charge.waits() || settings.stops_applying(self.counted_bytes(state, settings)) {
+        } else if self.memory.charge.waits() || settings.stops_applying(self.counted_bytes(state, settings)) {
             Err(Wait::Flush)
         } else if sum.holds_back_answer(self.shard, || state.answer_bytes()) {
             Err(Wait::Answers)
@@ -265,8 +224,8 @@ impl<E: Env> GroupStorage<E> {
     /// Counts the entry that was just applied in the budget of the node.
     #[inline]
     pub(crate) fn charge_entry(&mut self, state: &dyn Machine, settings: &Snapshots) {
-        if self.charge.is_outdated(state.memtable_bytes()) {
-            self.charge.applied(self.changes(state, settings));
+        if self.memory.charge.is_outdated(state.memtable_bytes()) {
+            self.memory.charge.applied(self.changes(state, settings));
         }
     }
 
@@ -278,15 +237,14 @@ impl<E: Env> GroupStorage<E> {
 
     /// Whether a [`Wait`] is likely that no event of the group ends.
     pub(crate) fn may_wait_for_others(&self) -> bool {
-        let sum = self.memtables.get();
-        self.charge.waits()
-            || sum.bulk_budget.is_some_and(|budget| sum.bulk_bytes.max(sum.answer_bytes) > budget.bytes)
+        let bulk = self.bulk.get();
+        self.memory.charge.waits() || bulk.larger_sum() > bulk.bytes_max
     }
 
     /// Updates the sums of the core. The state had these sizes before it applied entries.
     pub(crate) fn count_bulk(&self, state: &dyn Machine, bulk_before: usize, answer_before: usize) {
-        self.memtables.update(|sum| Memtables {
-            bulk_bytes: (sum.bulk_bytes + state.bulk_bytes()).saturating_sub(bulk_before),
+        self.bulk.update(|sum| Bulk {
+            delete_bytes: (sum.delete_bytes + state.bulk_bytes()).saturating_sub(bulk_before),
             answer_bytes: (sum.answer_bytes + state.answer_bytes()).saturating_sub(answer_before),
             ..sum
         });
@@ -307,7 +265,6 @@ impl<E: Env> GroupStorage<E> {
     pub(crate) fn applied(&mut self, entry_bytes: usize, growth: usize) {
         self.writes.bytes += entry_bytes.max(growth) as u64;
         self.pace.owe(entry_bytes.max(growth));
-        self.memtables.update(|sum| Memtables { bytes: sum.bytes + growth, ..sum });
     }
 
     /// Whether the leader has to keep few entries in flight, because those of another keyspace queue behind
@@ -357,8 +314,7 @@ impl<E: Env> GroupStorage<E> {
             found_disk_full: self.flushes.found_disk_full(),
             memtable_bytes,
         };
-        let is_nearly_full = load.grows && !load.renews && self.charge.is_nearly_full();
-        self.disk.refusal(grows, &pressure, settings).or(is_nearly_full.then_some(FailureKind::Overloaded))
+        self.disk.refusal(grows, &pressure, settings)
     }
 
     /// The approximate space for the next flush, with the segments that the log needs meanwhile.
@@ -419,20 +375,9 @@ fn is_flush_overdue(state: &dyn Machine) -> bool {
 /// What a service needs of its storage.
 pub(crate) trait Blocks {
     fn cache(&self) -> &SharedCache;
-    /// The bytes of stored values that the next entry may copy into the memtable.
-    fn copy_bytes_max(&self) -> usize {
-        usize::MAX
-    }
+    fn memory(&self) -> &GroupMemory;
     /// The length of the value files. A state knows only its runs.
     fn value_file_bytes(&self) -> u64;
-    /// `None`: the node has no budget.
-    fn answer_share(&self) -> Option<&AnswerShare> {
-        None
-    }
-    /// `None`: the waits for keys have no limit.
-    fn waiter_memory(&self) -> Option<&WaiterMemory> {
-        None
-    }
 }
 
 impl<E: Env> Blocks for GroupStorage<E> {
@@ -440,16 +385,8 @@ impl<E: Env> Blocks for GroupStorage<E> {
         &self.cache
     }
 
-    fn copy_bytes_max(&self) -> usize {
-        self.charge.copy_bytes_max()
-    }
-
-    fn waiter_memory(&self) -> Option<&WaiterMemory> {
-        Some(&self.waiters)
-    }
-
-    fn answer_share(&self) -> Option<&AnswerShare> {
-        self.answer_share.as_ref()
+    fn memory(&self) -> &GroupMemory {
+        &self.memory
     }
 
     fn value_file_bytes(&self) -> u64 {

@@ -97,8 +97,8 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Whether a job runs, or a request or an entry waits for one.
     pub(super) fn has_work(&self) -> bool {
-        let GroupStorage { flushes, merges, requests, charge, .. } = &*self.storage;
-        flushes.is_busy() || merges.kinds().next().is_some() || !requests.is_empty() || charge.waits()
+        let GroupStorage { flushes, merges, requests, memory, .. } = &*self.storage;
+        flushes.is_busy() || merges.kinds().next().is_some() || !requests.is_empty() || memory.charge.waits()
     }
 
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
@@ -306,7 +306,7 @@ impl<E: Env> GroupWork<'_, E> {
     fn new_merge(&self, frozen: Frozen, salt: u64) -> Merge {
         let mut merge = Merge::new(frozen, None, salt);
         let index_bytes = self.stored().run_bytes() / INDEX_SHARE as u64;
-        if self.kind == GroupKind::Hashed && index_bytes < self.storage.small_index_bytes_max {
+        if self.kind == GroupKind::Hashed && index_bytes < self.storage.memory.small_index_bytes_max {
             merge.use_small_blocks();
         }
         merge
@@ -490,7 +490,7 @@ impl<E: Env> GroupWork<'_, E> {
         (self.storage.files, self.storage.views) = (files, ViewFiles::default());
         self.storage.merges = Merges::default();
         self.storage.has_earlier_entries &= became != Installed::Restarted;
-        self.storage.charge.cancel();
+        self.storage.memory.charge.cancel();
         state
     }
 

@@ -63,7 +63,7 @@ use crate::storage::group_work::GroupWork;
 use crate::storage::head_reader::HeadReader;
 use crate::storage::jobs::Job;
 use crate::storage::load_queue::{LARGE_LOAD_BYTES, LoadQueue};
-use crate::storage::memory::{CoreMemory, MemoryBudget};
+use crate::storage::memory::{CoreMemory, GroupMemory, MemoryBudget};
 use crate::storage::scheduler::Scheduler;
 use crate::storage::shared::{BlockLoad, DeadValues, LOG_TARGET, Replicas, Shared, StateDamage};
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};
@@ -122,9 +122,10 @@ impl<E: Env> Storage<E> {
         env: E,
         config: Rc<Config>,
         replicas: Rc<RefCell<dyn Replicas<E>>>,
-        Resources { lanes, cache, pace, memtables, waiters }: Resources<E>,
+        Resources { lanes, cache, pace, bulk, budget }: Resources<E>,
     ) -> Rc<Self> {
-        let (counters, check_at, has_flushed_full, fetching, memory, segment_began) = Default::default();
+        let (counters, check_at, has_flushed_full, fetching, segment_began) = Default::default();
+        let memory = CoreMemory::new(budget, Some(config.snapshots.cache_bytes_max)).into();
         let shared = Rc::new(Shared {
             env,
             config,
@@ -132,8 +133,7 @@ impl<E: Env> Storage<E> {
             lanes,
             cache,
             pace,
-            memtables,
-            waiters,
+            bulk,
             counters,
             check_at,
             has_flushed_full,
@@ -168,13 +168,13 @@ impl<E: Env> Storage<E> {
 
     /// What a new group shares with the others.
     pub(crate) fn resources(&self) -> Resources<E> {
-        let Shared { lanes, cache, pace, memtables, waiters, .. } = &*self.shared;
+        let Shared { lanes, cache, pace, bulk, .. } = &*self.shared;
         Resources {
             lanes: lanes.clone(),
             cache: Rc::clone(cache),
             pace: Rc::clone(pace),
-            memtables: Rc::clone(memtables),
-            waiters: Rc::clone(waiters),
+            bulk: Rc::clone(bulk),
+            budget: self.memory.borrow().budget.clone(),
         }
     }
 
@@ -272,10 +272,15 @@ impl<E: Env> Storage<E> {
     }
 
     pub(crate) fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
-        self.shared.cache.borrow_mut().heap = budget.heap.clone();
-        self.memory.borrow_mut().set_budget(budget, cache_bytes);
+        self.shared.cache.borrow_mut().node_memory = budget.node_memory.clone();
+        let mut replicas = self.shared.replicas.borrow_mut();
+        let mut groups = replicas.groups();
+        for group in &mut groups {
+            group.storage.memory = GroupMemory::new(&budget);
+        }
+        self.memory.replace(CoreMemory::new(budget, cache_bytes));
         // The replay of the log begins before the first check.
-        self.memory.borrow().charge(&mut self.shared.replicas.borrow_mut().groups(), &self.shared.config);
+        self.memory.borrow_mut().charge(&mut groups, &self.shared.config);
     }
 
     /// Records the disk space that another core reserves.
@@ -332,7 +337,7 @@ impl<E: Env> Storage<E> {
             return Vec::new();
         }
         self.checked_at.set(now);
-        let is_filling = shared.memtables.get().is_half_full() || self.memory.borrow().is_short();
+        let is_filling = self.memory.borrow().is_filling(shared.bulk.get());
         shared.check_at.set(Some(now + if is_filling { CHECK_EVERY / 4 } else { CHECK_EVERY }));
         shared.settle_requests(now);
         let (context, space) = (shared.job_context(random), self.space());
@@ -346,7 +351,7 @@ impl<E: Env> Storage<E> {
             replicas.report_memory_short();
         }
         let mut groups = replicas.groups();
-        self.memory.borrow().charge(&mut groups, &shared.config);
+        self.memory.borrow_mut().charge(&mut groups, &shared.config);
         self.memory.borrow_mut().adjust(&mut groups, shared, space.level != Level::Enough, now);
         let has_work = self.memory.borrow().is_short()
             || shared.fetching.get().is_some()
@@ -463,7 +468,8 @@ impl<E: Env> Storage<E> {
     fn release_views(&self) {
         let (bytes_max, reason) = match self.space().level {
             Level::Enough => {
-                (self.memory.borrow().view_bytes_max(), "the limit of time or memory is reached")
+                let views = self.memory.borrow().plan(&self.shared.config).views;
+                (views, "the limit of time or memory is reached")
             }
             _ => (0, "the disk is short of space"),
         };

@@ -84,12 +84,12 @@ impl<'a, E: Env> Scheduler<'a, E> {
         let waits = |it: &GroupWork<'_, E>| {
             it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings)
                 || it.storage.may_apply(it.state, settings) == Err(Wait::Spill)
-                || it.storage.charge.needs_flush()
+                || it.storage.memory.charge.needs_flush()
+                || it.storage.memory.charge.flush_from(0).is_some()
                 || !it.state.spills().is_empty()
         };
         let is_awaited = permits.snapshots.are_awaited() || self.space.level != Level::Enough;
-        let lacks_memory = self.shared.memtables.get().flush_from(0).is_some();
-        self.shared.pace.set_urgent(is_awaited || lacks_memory || self.groups.iter().any(waits));
+        self.shared.pace.set_urgent(is_awaited || self.groups.iter().any(waits));
     }
 
     /// Freezes the groups of the next round, if the node has a permit left.
@@ -140,14 +140,14 @@ impl<'a, E: Env> Scheduler<'a, E> {
         }
         self.unpin();
         self.release_quiet_lanes();
-        let sizes = self.groups.iter().filter(|it| !it.is_damaged()).map(|it| it.state.memtable_bytes());
-        let largest = sizes.max().unwrap_or(0);
-        let flush_from = self.shared.memtables.get().flush_from(largest);
+        let counted = self.groups.iter().filter(|it| !it.is_damaged() && it.kind != GroupKind::System);
+        let largest = counted.map(|it| it.state.memtable_bytes()).max().unwrap_or(0);
         for (at, group) in self.groups.iter_mut().enumerate() {
             let bytes = group.state.memtable_bytes();
-            let lacks_memory = flush_from.is_some_and(|least| bytes >= least)
-                || group.storage.is_crowded(group.state, &config.snapshots)
-                || group.storage.may_apply(group.state, &config.snapshots) == Err(Wait::Spill);
+            let lacks_memory =
+                group.storage.memory.charge.flush_from(largest).is_some_and(|least| bytes >= least)
+                    || group.storage.is_crowded(group.state, &config.snapshots)
+                    || group.storage.may_apply(group.state, &config.snapshots) == Err(Wait::Spill);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
             let is_full =
                 bytes >= config.snapshots.memtable_bytes_max() || (lacks_memory && bytes == largest);

@@ -23,7 +23,7 @@ use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
 use crate::storage::group_work::{GroupWork, JobContext};
 use crate::storage::log_holds::LogHolds;
-use crate::storage::shares::{Memtables, WaiterMemory};
+use crate::storage::shares::Bulk;
 use crate::storage::snapshot_requests::SnapshotReply;
 use crate::storage::transfer::receiver::FetchedSnapshot;
 
@@ -114,8 +114,7 @@ pub(super) struct Shared<E: Env> {
     pub(super) lanes: BTreeMap<LaneId, Lane<E>>,
     pub(super) cache: SharedCache,
     pub(super) pace: Rc<Pace>,
-    pub(super) memtables: Rc<Cell<Memtables>>,
-    pub(super) waiters: Rc<WaiterMemory>,
+    pub(super) bulk: Rc<Cell<Bulk>>,
     pub(super) counters: RefCell<TableCounters>,
     /// The next check whether a job is due. `None`: in the next turn.
     pub(super) check_at: Cell<Option<Instant>>,

@@ -1,44 +1,43 @@
-//! Keeps the changes that no table contains within the budget of the node, whoever proposed them.
+//! Keeps the changes that no table contains within one limit for the node, whoever proposed them.
 //!
-//! A leader refuses writes by its own memory. That protects neither a smaller follower nor the replay of a
-//! log, and a short entry can copy 128 MiB of stored values. So applying waits too:
+//! | part of the limit | the groups with more than an equal part of the first row |
+//! |---|---|
+//! | 1/4 | flush, the largest first |
+//! | 3/8 | apply more slowly |
+//! | 1/2 | refuse writes that add data |
+//! | all | apply nothing, and refuse deletes |
 //!
-//! - Each group has a small *part* of the budget, which it may always use.
-//! - While the budget is exceeded, the groups above their parts flush, and apply nothing until that begins.
-//! - An entry that copies more than the part is *heavy*, and reserves its memory first. If that does not fit,
-//!   it joins a queue. The first one of the queue counts as used, so the groups flush and the caches shrink.
-//!   An entry that is larger than the budget runs when they hold little more than their parts.
+//! Frozen memtables count beyond an eighth of the limit, and fully for the last row. A group that writes little
+//! meets the middle rows at 1.5 times these sizes, so it goes on while a busy neighbour waits.
+//!
+//! Refusals protect neither a smaller follower nor the replay of a log, and a short entry can copy 128 MiB of
+//! stored values. An entry that copies more than a small *part* of the limit is *heavy*, and reserves its memory
+//! first. If that does not fit, it joins a queue. The first one of the queue counts as used, so the groups flush
+//! and the caches shrink. An entry above the limit runs when they hold little more than their parts.
 //!
 //! Invariants:
-//! - Each wait ends by flushes, and no flush waits for a waiting entry.
-//! - Only heavy entries wait for a flush that fails, or has no room on the disk. So deletes can free space.
+//! - A group that the others slow down may always flush itself, and no flush waits for a waiting entry.
+//! - If a flush fails or has no room on the disk, only heavy entries wait for the frozen memtables. So deletes
+//!   can free space.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The parts of all groups are this fraction of the budget. So is the excess that a heavy entry tolerates.
+use distribkv_base::node_memory::{MemoryClaim, NodeMemory, Use};
+
+/// The parts of all groups are this fraction of the limit. So is the excess that a heavy entry tolerates.
 const SLACK_SHARE: usize = 8;
 const PART_BYTES_MIN: usize = 256 << 10;
+/// A group applies nothing at this multiple of the size at which it flushes, and so does the node.
+const FLUSH_SHARE: usize = 4;
 
-/// The sums of a node, shared by its cores.
+/// The waiting heavy entries of a node, at most one of each group.
 #[derive(Debug, Default)]
-pub(super) struct Unflushed {
-    budget: usize,
-    /// The part of it that the logs of many shards need.
-    for_logs: AtomicUsize,
-    /// Memtables, frozen ones, and reservations.
-    bytes: AtomicUsize,
-    /// The same without the parts of the groups.
-    excess: AtomicUsize,
-    /// The groups above their parts that cannot flush.
-    stuck: AtomicUsize,
-    /// The bytes by which the caches can shrink.
-    cached: AtomicUsize,
-    /// The waiting heavy entries, at most one of each group. Only heavy entries take the lock.
+pub(super) struct HeavyEntries {
     queue: Mutex<VecDeque<Ticket>>,
     last_number: AtomicU64,
-    /// The first ticket of the queue, or zeros.
+    /// The first ticket of the queue, or zeros. So only heavy entries take the lock.
     first_number: AtomicU64,
     first_bytes: AtomicUsize,
 }
@@ -51,49 +50,10 @@ struct Ticket {
     is_plain: bool,
 }
 
-/// Replaces one summand of a shared sum.
-fn publish(sum: &AtomicUsize, published: &mut usize, new: usize) {
-    if new != *published {
-        sum.fetch_add(new.wrapping_sub(*published), Relaxed);
-        *published = new;
-    }
-}
-
-impl Unflushed {
-    pub(super) fn new(budget: usize) -> Self {
-        Self { budget, ..Self::default() }
-    }
-
-    /// Leaves up to half of the budget to the queues and caches of the logs.
-    pub(super) fn leave_to_logs(&self, bytes: usize) {
-        self.for_logs.store(bytes.min(self.budget / 2), Relaxed);
-    }
-
-    fn bytes_max(&self) -> usize {
-        self.budget - self.for_logs.load(Relaxed)
-    }
-
-    fn wanted_bytes(&self) -> usize {
-        self.bytes.load(Relaxed) + self.first_bytes.load(Relaxed)
-    }
-
-    /// The most memory of all caches together, if the changes take more than half of the budget.
-    pub(super) fn cache_bytes_max(&self) -> Option<usize> {
-        let wanted = self.wanted_bytes();
-        (wanted > self.bytes_max() / 2).then(|| self.bytes_max().saturating_sub(wanted))
-    }
-
-    /// Records by how much the cache of a core can shrink.
-    pub(super) fn set_cached(&self, published: &mut usize, bytes: usize) {
-        publish(&self.cached, published, bytes);
-    }
-
-    /// Whether a heavy entry may begin, beside the `ahead` bytes of an earlier one that waits.
-    fn admits(&self, bytes: usize, ahead: usize) -> bool {
-        let (slack, sum) = (self.bytes_max() / SLACK_SHARE, self.bytes.load(Relaxed) + ahead + bytes);
-        // The caches are usually full, and give way to a small growth afterwards.
-        let cached = if bytes > slack && sum > self.bytes_max() / 2 { self.cached.load(Relaxed) } else { 0 };
-        sum + cached <= self.bytes_max() || (ahead == 0 && self.excess.load(Relaxed) + cached <= slack)
+impl HeavyEntries {
+    /// The changes of the node, with the first waiting entry.
+    pub(super) fn wanted_bytes(&self, node_memory: &NodeMemory) -> usize {
+        node_memory.sum(Use::Changes) + self.first_bytes.load(Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Ticket>> {
@@ -115,9 +75,12 @@ pub(super) struct Changes {
     pub(super) can_flush: bool,
 }
 
-/// The share of one group in the sums. It returns everything when it is dropped.
+/// The claims of one group for its changes. It returns everything when it is dropped.
 pub(crate) struct Charge {
-    node: Arc<Unflushed>,
+    heavy: Arc<HeavyEntries>,
+    /// The limit of the node.
+    bytes_max: usize,
+    equal_part: usize,
     part: usize,
     changes: Changes,
     /// The heavy entry while it waits, and its bytes once it may run.
@@ -125,37 +88,76 @@ pub(crate) struct Charge {
     reserved: usize,
     /// Set while the group applies nothing: the first number of the queue at that time.
     held_for: Option<u64>,
-    /// The published summands.
-    bytes: usize,
-    excess: usize,
-    stuck: usize,
+    memtable: MemoryClaim,
+    all: MemoryClaim,
+    excess: MemoryClaim,
+    stuck: MemoryClaim,
 }
 
 impl Charge {
-    /// The charge of one of this number of groups.
-    pub(super) fn new(node: Arc<Unflushed>, groups: usize) -> Self {
-        let (part, changes, ticket, reserved, held_for, bytes, excess, stuck) = Default::default();
-        let mut charge = Self { node, part, changes, ticket, reserved, held_for, bytes, excess, stuck };
-        charge.set_groups(groups);
-        charge
-    }
-
-    /// The charge of a group without a budget, which never waits.
-    pub(super) fn unlimited() -> Self {
-        Self::new(Arc::new(Unflushed::new(usize::MAX)), 1)
-    }
-
-    /// Moves it to the sums of a node with this number of groups.
-    pub(super) fn join(&mut self, node: &Arc<Unflushed>, groups: usize) {
-        if Arc::ptr_eq(&self.node, node) {
-            self.set_groups(groups);
-        } else {
-            *self = Self::new(Arc::clone(node), groups);
+    /// It never waits until it gets a limit.
+    pub(super) fn new(node_memory: &NodeMemory, heavy: &Arc<HeavyEntries>) -> Self {
+        Self {
+            heavy: Arc::clone(heavy),
+            bytes_max: usize::MAX,
+            equal_part: usize::MAX,
+            part: usize::MAX,
+            changes: Changes::default(),
+            ticket: None,
+            reserved: 0,
+            held_for: None,
+            memtable: node_memory.claim(Use::Memtables),
+            all: node_memory.claim(Use::Changes),
+            excess: node_memory.claim(Use::ExcessChanges),
+            stuck: node_memory.claim(Use::StuckGroups),
         }
     }
 
-    fn set_groups(&mut self, groups: usize) {
-        self.part = (self.node.bytes_max() / SLACK_SHARE / groups).max(PART_BYTES_MIN);
+    /// Sets the limit of a node with this number of groups.
+    pub(super) fn limit(&mut self, bytes_max: usize, groups: usize) {
+        self.bytes_max = bytes_max;
+        self.equal_part = bytes_max / FLUSH_SHARE / groups;
+        self.part = (bytes_max / SLACK_SHARE / groups).max(PART_BYTES_MIN);
+    }
+
+    #[inline]
+    fn sum(&self, kind: Use) -> usize {
+        self.all.node_memory().sum(kind)
+    }
+
+    fn is_exceeded(&self) -> bool {
+        self.heavy.wanted_bytes(self.all.node_memory()) > self.bytes_max
+    }
+
+    /// The size that counts against the limits of a memtable, which has `own` bytes and is flushed at
+    /// `full_bytes`: the memtables of the node, scaled to that size.
+    #[inline]
+    pub(super) fn counted_bytes(&self, own: usize, is_light: bool, full_bytes: usize) -> usize {
+        if own <= self.equal_part {
+            return own;
+        }
+        let mut used = self.sum(Use::Memtables);
+        if self.changes.can_flush {
+            used = used.max(self.sum(Use::Changes).saturating_sub(self.bytes_max / SLACK_SHARE));
+        }
+        let flush_bytes = self.bytes_max / FLUSH_SHARE;
+        if used <= flush_bytes {
+            return own;
+        }
+        let scaled = (used as u128 * full_bytes as u128 / flush_bytes as u128) as usize;
+        own.max(if is_light { scaled / 3 * 2 } else { scaled })
+    }
+
+    /// The size from which memtables have to be flushed for the node. The smaller ones of a core wait if its
+    /// largest frees enough.
+    pub(super) fn flush_from(&self, largest: usize) -> Option<usize> {
+        let (used, flush_bytes) = (self.sum(Use::Memtables), self.bytes_max / FLUSH_SHARE);
+        let is_largest_enough = used.saturating_sub(largest) < flush_bytes / 2;
+        (used >= flush_bytes).then_some(if is_largest_enough {
+            largest
+        } else {
+            (self.equal_part / 2).max(1)
+        })
     }
 
     /// The bytes of stored values that the next entry may copy.
@@ -169,23 +171,15 @@ impl Charge {
         self.ticket.is_some() || (self.held_for.is_some() && self.reserved == 0)
     }
 
-    /// Whether a leader has to refuse further data and flush, because the entries in flight could use up the
-    /// budget. A group that waits for memory can neither renew keys nor advance its clock.
-    pub(super) fn is_nearly_full(&self) -> bool {
-        self.changes.can_flush
-            && self.changes.memtable_bytes > self.part
-            && self.node.bytes.load(Relaxed) > self.node.bytes_max() / 8 * 5
-    }
-
     /// Whether the node needs the memory of this group's changes.
     pub(super) fn needs_flush(&self) -> bool {
-        self.excess > self.reserved && self.node.wanted_bytes() > self.node.bytes_max()
+        self.excess.get() > self.reserved && self.is_exceeded()
     }
 
     /// Whether an entry that has left a memtable of this size has to be [counted](Self::applied) at once.
     #[inline]
     pub(super) fn is_outdated(&self, memtable_bytes: usize) -> bool {
-        self.reserved > 0 || memtable_bytes > self.changes.memtable_bytes + self.part / 2
+        self.reserved > 0 || memtable_bytes.saturating_sub(self.changes.memtable_bytes) > self.equal_part / 4
     }
 
     /// Replaces the reservation of an entry by its changes.
@@ -199,20 +193,20 @@ impl Charge {
         self.changes = changes;
         self.publish();
         self.try_reserve();
-        let first = self.node.first_number.load(Relaxed);
+        let first = self.heavy.first_number.load(Relaxed);
         // Groups that refilled their memtables in turns would starve a heavy entry. So they let it pass.
-        let gives_way = first != 0 && self.held_for == Some(first) && self.node.stuck.load(Relaxed) == 0;
-        let is_held = changes.can_flush
-            && self.node.wanted_bytes() > self.node.bytes_max()
-            && (changes.memtable_bytes > self.part || gives_way);
+        let gives_way = first != 0 && self.held_for == Some(first) && self.sum(Use::StuckGroups) == 0;
+        let is_held =
+            changes.can_flush && self.is_exceeded() && (changes.memtable_bytes > self.part || gives_way);
         self.held_for = is_held.then_some(first);
     }
 
     fn publish(&mut self) {
         let own = self.changes.memtable_bytes + self.changes.frozen_bytes;
-        publish(&self.node.bytes, &mut self.bytes, own + self.reserved);
-        publish(&self.node.excess, &mut self.excess, own.saturating_sub(self.part) + self.reserved);
-        publish(&self.node.stuck, &mut self.stuck, usize::from(own > self.part && !self.changes.can_flush));
+        self.memtable.set(self.changes.memtable_bytes);
+        self.all.set(own + self.reserved);
+        self.excess.set(own.saturating_sub(self.part) + self.reserved);
+        self.stuck.set(usize::from(own > self.part && !self.changes.can_flush));
     }
 
     /// Reserves the memory of a heavy entry, or queues it.
@@ -227,31 +221,39 @@ impl Charge {
 
     fn enqueue(&mut self, bytes: usize, is_plain: bool) {
         self.cancel();
-        let ticket = Ticket { number: self.node.last_number.fetch_add(1, Relaxed) + 1, bytes, is_plain };
-        self.node.lock().push_back(ticket);
+        let ticket = Ticket { number: self.heavy.last_number.fetch_add(1, Relaxed) + 1, bytes, is_plain };
+        self.heavy.lock().push_back(ticket);
         self.ticket = Some(ticket);
         self.try_reserve();
     }
 
     fn try_reserve(&mut self) {
         let Some(ticket) = self.ticket else { return };
-        let node = Arc::clone(&self.node);
-        let mut queue = node.lock();
+        let heavy = Arc::clone(&self.heavy);
+        let mut queue = heavy.lock();
         let ahead = queue.front().filter(|first| **first != ticket).map_or(0, |first| first.bytes);
-        if node.admits(ticket.bytes, ahead) || (ticket.is_plain && node.stuck.load(Relaxed) > 0) {
+        if self.admits(ticket.bytes, ahead) || (ticket.is_plain && self.sum(Use::StuckGroups) > 0) {
             queue.retain(|other| *other != ticket);
             (self.ticket, self.reserved) = (None, ticket.bytes);
             self.publish();
         }
-        node.publish_first(&queue);
+        heavy.publish_first(&queue);
+    }
+
+    /// Whether a heavy entry may begin, beside the `ahead` bytes of an earlier one that waits.
+    fn admits(&self, bytes: usize, ahead: usize) -> bool {
+        let (slack, sum) = (self.bytes_max / SLACK_SHARE, self.sum(Use::Changes) + ahead + bytes);
+        // The caches are usually full, and give way to a small growth afterwards.
+        let cached = if bytes > slack && sum > self.bytes_max / 2 { self.sum(Use::Caches) } else { 0 };
+        sum + cached <= self.bytes_max || (ahead == 0 && self.sum(Use::ExcessChanges) + cached <= slack)
     }
 
     /// Forgets the heavy entry, because it will not be applied.
     pub(crate) fn cancel(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            let mut queue = self.node.lock();
+            let mut queue = self.heavy.lock();
             queue.retain(|other| *other != ticket);
-            self.node.publish_first(&queue);
+            self.heavy.publish_first(&queue);
         }
         self.reserved = 0;
         self.publish();
@@ -260,7 +262,6 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.changes = Changes::default();
         self.cancel();
     }
 }
@@ -273,8 +274,12 @@ mod tests {
 
     /// Groups with parts of 2 MiB in a budget of 128.
     fn groups<const N: usize>() -> [Charge; N] {
-        let node = Arc::new(Unflushed::new(128 * MIB));
-        std::array::from_fn(|_| Charge::new(Arc::clone(&node), 8))
+        let (node_memory, heavy) = (NodeMemory::default(), Arc::default());
+        std::array::from_fn(|_| {
+            let mut charge = Charge::new(&node_memory, &heavy);
+            charge.limit(128 * MIB, 8);
+            charge
+        })
     }
 
     fn changes(memtable_mib: usize, frozen_mib: usize) -> Changes {
@@ -284,6 +289,34 @@ mod tests {
     fn waits(group: &mut Charge, changes: Changes) -> bool {
         group.update(changes);
         group.waits()
+    }
+
+    #[test]
+    fn the_changes_of_the_node_count_for_busy_groups_first() {
+        let [mut own, mut other] = groups();
+        own.update(changes(5, 0));
+        let mut counted = |of_other, own: &Charge, is_light| {
+            other.update(of_other);
+            own.counted_bytes(5 * MIB, is_light, 64 * MIB) / MIB
+        };
+        assert_eq!(counted(changes(27, 16), &own, false), 5);
+        assert_eq!(counted(changes(67, 0), &own, false), 144);
+        assert_eq!(counted(changes(67, 0), &own, true), 96);
+        assert_eq!(counted(changes(0, 83), &own, false), 144);
+        assert_eq!(own.counted_bytes(4 * MIB, false, 64 * MIB), 4 * MIB, "it has only its equal part");
+        assert_eq!(own.counted_bytes(40 * MIB, true, MIB), 40 * MIB, "its own limit holds too");
+        own.update(Changes { can_flush: false, ..changes(5, 0) });
+        assert_eq!(counted(changes(0, 200), &own, false), 5, "deletes can free a full disk");
+        assert_eq!(counted(changes(131, 0), &own, false), 272, "but only within the limit");
+    }
+
+    #[test]
+    fn small_memtables_are_flushed_only_if_the_largest_is_not_enough() {
+        let [mut group] = groups();
+        group.update(changes(31, 60));
+        assert_eq!(group.flush_from(30 * MIB), None);
+        group.update(changes(32, 0));
+        assert_eq!([30, 12].map(|largest| group.flush_from(largest * MIB)), [Some(30 * MIB), Some(2 * MIB)]);
     }
 
     #[test]
@@ -305,13 +338,14 @@ mod tests {
 
     #[test]
     fn a_heavy_entry_waits_until_the_caches_have_shrunk() {
-        let ([mut a], mut cached) = (groups(), 0);
-        a.node.set_cached(&mut cached, 120 * MIB);
+        let [mut a] = groups();
+        let cached = a.all.node_memory().claim(Use::Caches);
+        cached.set(120 * MIB);
         a.reserve(10 * MIB);
         assert!(!a.waits());
         a.reserve(100 * MIB);
-        assert_eq!((a.waits(), a.node.cache_bytes_max()), (true, Some(28 * MIB)));
-        a.node.set_cached(&mut cached, 28 * MIB);
+        assert_eq!((a.waits(), a.heavy.wanted_bytes(cached.node_memory())), (true, 100 * MIB));
+        cached.set(28 * MIB);
         assert!(!waits(&mut a, changes(0, 0)));
     }
 

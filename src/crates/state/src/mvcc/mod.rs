@@ -98,7 +98,6 @@ pub use request::{
 #[doc(hidden)]
 pub use request::{Limited, Limits, PinnedRead};
 pub use state::{MvccState, Progress};
-pub use window::WINDOW_BYTES_MIN;
 
 // The parts of the engine that a pinned read names.
 #[doc(hidden)]

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
+use distribkv_base::memory::WINDOW_BYTES_MIN;
 use distribkv_base::planted::Planted;
 
 use super::answer::{Event, EventKind, KeyValue};
@@ -20,7 +21,7 @@ use super::page_counts::PageCounts;
 use super::plan::Write;
 use super::reader::Readable;
 use super::request::{LeaseId, Position};
-use super::window::{WINDOW_BYTES_MIN, Window};
+use super::window::Window;
 use crate::engine::Sums;
 use crate::engine::memtable::Record;
 use crate::engine::pins::{Pins, View};

@@ -17,8 +17,6 @@ use crate::engine::prefetch::prefetch_for_drop;
 use crate::engine::table::ValueRef;
 use crate::engine::values::LiveValues;
 
-/// The size of the window unless the driver sets another.
-pub const WINDOW_BYTES_MIN: usize = 16 << 20;
 /// The most events that one write removes, so that a smaller limit takes effect gradually.
 const REMOVED_MAX: usize = 64;
 

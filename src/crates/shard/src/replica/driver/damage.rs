@@ -39,7 +39,7 @@ impl<E: Env> Replica<E> {
         );
         self.repair.mark_damaged(index_min, turn.now, || !why.is_counted_by(lane));
         self.applying.reset();
-        self.storage.charge.cancel();
+        self.storage.memory.charge.cancel();
         self.storage.merges().cancel();
         self.serve(turn, Service::refuse_all);
         self.step_aside();

@@ -25,8 +25,8 @@ impl<E: Env> Replica<E> {
     pub(super) fn admit_entry(&mut self, config: &Config) -> bool {
         if self.storage.has_many_groups() && self.service.kind() == GroupKind::Hashed {
             let bytes = self.applying.bytes_of(&self.raft, self.applied().next());
-            if bytes > self.storage.charge.copy_bytes_max() && self.can_apply(config) {
-                self.storage.charge.reserve_plain(bytes);
+            if bytes > self.storage.memory.charge.copy_bytes_max() && self.can_apply(config) {
+                self.storage.memory.charge.reserve_plain(bytes);
             }
             if self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Flush) {
                 self.applying.drop_fetched();

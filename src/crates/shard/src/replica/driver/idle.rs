@@ -58,7 +58,7 @@ impl<E: Env> Replica<E> {
             let is_busy = self.repair.is_state_damaged()
                 || !self.transfers.is_empty()
                 || self.throttle.has_queued()
-                || self.storage.charge.waits()
+                || self.storage.memory.charge.waits()
                 || self.hold.is_active()
                 || self.storage.disk.is_short()
                 || self.log.lane().space() != Space::Enough;

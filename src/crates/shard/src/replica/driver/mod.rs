@@ -193,7 +193,7 @@ impl<E: Env> Replica<E> {
         let is_large = matches!(&message.body, raft::Body::Append { entries, .. } if is_large(entries));
         match &mut message.body {
             raft::Body::Append { entries, .. } => {
-                if is_large && !self.log.has_memory(self.storage.log_queue_bytes_max) {
+                if is_large && !self.log.has_memory(self.storage.memory.log_queue_bytes_max) {
                     return;
                 }
                 own_entries(entries);
@@ -497,7 +497,7 @@ impl<E: Env> Replica<E> {
                 1
             }
             Some(AppliedEntry::NeedsMemory(bytes)) => {
-                self.storage.charge.reserve(bytes);
+                self.storage.memory.charge.reserve(bytes);
                 return None;
             }
             None => {

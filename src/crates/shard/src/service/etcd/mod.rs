@@ -50,6 +50,7 @@ use crate::service::ApplyStep;
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::etcd::questions::LeaderRead;
 use crate::storage::files::cache::CachedBlocks;
+use crate::storage::memory::GroupMemory;
 use compactor::Compactor;
 use counters::Counters;
 use deferral::Deferral;
@@ -272,12 +273,13 @@ impl Etcd {
         cx.raft.announce_commit();
     }
 
-    pub(super) fn refuse(&self, command: &Command, lease_bytes_max: usize) -> Option<CallResult> {
+    pub(super) fn refuse(&self, command: &Command, memory: &GroupMemory) -> Option<CallResult> {
         let is_grant = matches!(command.inner(), Command::Grant { .. });
         let refusal = if self.state.mirror().is_some() && !command.is_for_mirrors() {
             // The edge repeats it until the promotion, which must not fill the log.
             mvcc::Refusal::Mirror
-        } else if is_grant && self.is_created && Machine::lease_bytes(&self.state) >= lease_bytes_max {
+        } else if is_grant && self.is_created && Machine::lease_bytes(&self.state) >= memory.lease_bytes_max()
+        {
             mvcc::Refusal::TooMany
         } else {
             return None;

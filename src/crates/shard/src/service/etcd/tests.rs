@@ -15,6 +15,7 @@ use crate::route::parcel::{CallId, Parcel};
 use crate::service::streams::Streams;
 use crate::storage::files::cache::{BlockCache, Pinned, SharedCache};
 use crate::storage::group::Blocks;
+use crate::storage::memory::{GroupMemory, MemoryBudget};
 use crate::turn::{Output, Turn};
 
 const SHARD: ShardId = ShardId(1);
@@ -26,14 +27,18 @@ struct Leader {
     config: Config,
     raft: Raft,
     streams: Streams,
-    cache: SharedCache,
+    storage: (SharedCache, GroupMemory),
     etcd: Etcd,
     out: Output,
 }
 
-impl Blocks for SharedCache {
+impl Blocks for (SharedCache, GroupMemory) {
     fn cache(&self) -> &SharedCache {
-        self
+        &self.0
+    }
+
+    fn memory(&self) -> &GroupMemory {
+        &self.1
     }
 
     fn value_file_bytes(&self) -> u64 {
@@ -43,9 +48,9 @@ impl Blocks for SharedCache {
 
 impl Leader {
     fn serve(&mut self, step: impl FnOnce(&mut Etcd, &mut Context<'_, '_>)) {
-        let Self { config, raft, streams, cache, etcd, out } = self;
+        let Self { config, raft, streams, storage, etcd, out } = self;
         let turn = &mut Turn { config, now: NOW, random: 0, gives_verdicts: false, out, watch: None };
-        step(etcd, &mut Context { shard: SHARD, raft, streams, storage: cache, turn });
+        step(etcd, &mut Context { shard: SHARD, raft, streams, storage, turn });
     }
 
     fn with_lease() -> Self {
@@ -61,8 +66,9 @@ impl Leader {
         };
         let Recovered { raft, .. } = start.recover(&config, &group, 0).expect("an empty log is valid");
         let etcd = Etcd::new(mvcc::MvccState::new(config.machine(SHARD)), SHARD, &config, NOW);
-        let (streams, cache) = (Streams::new(1), BlockCache::new(1 << 20));
-        let mut leader = Self { config, raft, streams, cache, etcd, out: Output::default() };
+        let streams = Streams::new(1);
+        let storage = (BlockCache::new(1 << 20), GroupMemory::new(&MemoryBudget::default()));
+        let mut leader = Self { config, raft, streams, storage, etcd, out: Output::default() };
         for _ in 0..200 {
             leader.raft.tick(0);
             leader.drive();

@@ -16,7 +16,6 @@
 //! - The acknowledgement of a refused write is proposed without it.
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
 use distribkv_base::ids::{Index, Sequence, Term};
 use distribkv_raft::Raft;
@@ -27,7 +26,7 @@ use distribkv_state::kv::{
 use super::key_expiry::encoded;
 use crate::service::caller::Context;
 use crate::storage::files::cache::Pinned;
-use crate::storage::group::AnswerShare;
+use crate::storage::memory::AnswerShare;
 
 /// The largest bound of a batch of small values. With its other outcomes it is still a medium answer.
 const SMALL_VALUES_BYTES_MAX: usize = AnswerBytes::MEDIUM_MAX - (64 << 10);
@@ -75,7 +74,8 @@ impl AnswerGate {
     ) -> bool {
         self.admitted = None;
         self.settle(state, cx);
-        let (Some(id), Some(share)) = (storing_id(command), cx.storage.answer_share()) else { return true };
+        let Some(id) = storing_id(command) else { return true };
+        let share = &cx.storage.memory().answers;
         let is_caught_up = is_caught_up(state, cx.raft);
         if is_caught_up && !state.is_new_request(id) {
             return true;
@@ -125,9 +125,7 @@ impl AnswerGate {
             self.in_flight.pop_front();
             self.reserved.remove(bytes);
         }
-        if let Some(share) = cx.storage.answer_share() {
-            share.publish(self.used(state.stored_answers()));
-        }
+        cx.storage.memory().answers.publish(self.used(state.stored_answers()));
     }
 
     fn used(&self, stored: AnswerBytes) -> usize {
@@ -149,13 +147,14 @@ impl AnswerGate {
         if bound.bytes <= SMALL_VALUES_BYTES_MAX && bound.value_bytes <= AnswerBytes::SHORT_MAX {
             return stored.medium + self.reserved.medium < share.bytes + second_share;
         }
-        let excess_of_others = share.excess.load(Ordering::Relaxed) - share.own_excess.get();
+        let excess_of_others = share.excess.of_others();
+        let excess_max = share.excess.node_memory().plan().stored_answers;
         if bound.value_bytes <= AnswerBytes::SHORT_MAX {
             return self.used(stored) < share.bytes + share.bytes.max(LONG_BATCH_SHARE_MIN)
-                && excess_of_others <= 2 * share.excess_max;
+                && excess_of_others <= 2 * excess_max;
         }
         let Some(free) = share.bytes.checked_sub(self.used(stored)) else { return false };
-        bound.bytes <= free || excess_of_others <= share.excess_max
+        bound.bytes <= free || excess_of_others <= excess_max
     }
 
     fn is_in_flight(&self, id: RequestId) -> bool {
@@ -167,14 +166,18 @@ impl AnswerGate {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use distribkv_base::memory::MemoryPlan;
+    use distribkv_base::node_memory::{NodeMemory, Use};
 
     use super::*;
 
     const MIB: usize = 1 << 20;
 
     fn share(bytes: usize) -> AnswerShare {
-        AnswerShare { bytes, excess: Arc::default(), excess_max: 16 * MIB, own_excess: 0.into() }
+        AnswerShare {
+            bytes,
+            excess: NodeMemory::new(MemoryPlan::new(256 << 20, 0)).claim(Use::ExcessAnswers),
+        }
     }
 
     /// Stores answers until one is refused, and returns their number.
@@ -225,10 +228,10 @@ mod tests {
     fn many_shards_do_not_each_exceed_their_share() {
         let (share, bound) = (share(64 << 10), AnswerBound { bytes: MIB, value_bytes: MIB });
         let shares: Vec<_> = (0..256)
-            .map(|_| AnswerShare { excess: Arc::clone(&share.excess), own_excess: 0.into(), ..share })
+            .map(|_| AnswerShare { excess: share.excess.node_memory().claim(Use::ExcessAnswers), ..share })
             .collect();
         assert_eq!(shares.iter().map(|it| fill(&mut AnswerBytes::default(), bound, it)).sum::<usize>(), 18);
         drop(shares);
-        assert_eq!(share.excess.load(Ordering::Relaxed), 0, "deleted replicas return their excess");
+        assert_eq!(share.excess.of_others(), 0, "deleted replicas return their excess");
     }
 }

@@ -123,7 +123,8 @@ impl Native {
         cx: &Context<'_, '_>,
     ) -> Result<ApplyStep, DecodeError> {
         let command = Command::decode(entry.data.clone())?;
-        Ok(match self.state.resolve_in_steps(&command, steps, cx.storage.copy_bytes_max(), blocks) {
+        let copy_bytes_max = cx.storage.memory().charge.copy_bytes_max();
+        Ok(match self.state.resolve_in_steps(&command, steps, copy_bytes_max, blocks) {
             _ if self.state.is_index_lost() => ApplyStep::IndexLost,
             Err(NeedsMemory(bytes)) => ApplyStep::NeedsMemory(bytes),
             Ok(Resolved::Missing(handles)) => ApplyStep::Missing { handles, needs_earlier: true },

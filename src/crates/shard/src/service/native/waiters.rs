@@ -105,9 +105,12 @@ impl Waiters {
         if self.by_key.get(key).is_some_and(|awaited| awaited.mod_revision != mod_revision) {
             return Err(Wake::Changed);
         }
-        if !cx.storage.waiter_memory().is_none_or(|memory| memory.try_take(WAIT_BYTES + key.len())) {
+        let waits = &cx.storage.memory().waits;
+        let bytes = waits.get() + WAIT_BYTES + key.len();
+        if waits.of_others() + bytes > waits.node_memory().plan().waits_for_keys {
             return Err(Wake::Full);
         }
+        waits.set(bytes);
         // A slice would keep the whole input buffer of its link.
         let key = Bytes::copy_from_slice(key);
         let awaited = self.by_key.entry(key.clone()).or_insert_with(|| {
@@ -267,9 +270,8 @@ impl Waiters {
 
 /// Releases the memory of this number of waits for a key.
 fn release(key: &[u8], waits: usize, cx: &Context<'_, '_>) {
-    if let Some(memory) = cx.storage.waiter_memory() {
-        memory.release(waits * (WAIT_BYTES + key.len()));
-    }
+    let memory = &cx.storage.memory().waits;
+    memory.set(memory.get() - waits * (WAIT_BYTES + key.len()));
 }
 
 fn wake(mut ids: Vec<Id>, cause: Wake, cx: &mut Context<'_, '_>) {

@@ -16,8 +16,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use distribkv_base::heap::{HeapGauge, HeapPressure};
 use distribkv_base::ids::ShardId;
+use distribkv_base::node_memory::{HeapPressure, NodeMemory};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -47,7 +47,7 @@ pub struct BlockCache {
     pub(crate) fits_all: bool,
     /// While it is full, a new value evicts one but does not enter. An unread answer may pin the evicted
     /// one, and the heap would grow by up to the size of the cache.
-    pub(crate) heap: HeapGauge,
+    pub(crate) node_memory: NodeMemory,
     /// Those of blocks, and those of values.
     lookups: [Lookups; 2],
     pub(crate) planted: Planted,
@@ -73,15 +73,15 @@ pub type SharedCache = Rc<RefCell<BlockCache>>;
 impl BlockCache {
     pub fn new(bytes_max: usize) -> SharedCache {
         let (blocks, values) = (ClockMap::new(), ClockMap::new());
-        let (heads, heap, lookups, planted) = Default::default();
-        let cache = Self { blocks, values, heads, bytes_max, fits_all: true, heap, lookups, planted };
+        let (heads, node_memory, lookups, planted) = Default::default();
+        let cache = Self { blocks, values, heads, bytes_max, fits_all: true, node_memory, lookups, planted };
         Rc::new(RefCell::new(cache))
     }
 
     /// Inserts a block or a value of a group, and evicts others if the cache is full.
     pub fn insert(&mut self, shard: ShardId, block: Block) {
         match block.handle().value_id() {
-            Some(_) if self.heap.is(HeapPressure::Full) => _ = self.values.evict(),
+            Some(_) if self.node_memory.is(HeapPressure::Full) => _ = self.values.evict(),
             Some(id) => self.values.insert((shard, id), block, false),
             None => self.blocks.insert(block.handle(), block, false),
         }
@@ -405,7 +405,7 @@ mod tests {
         let mut cache = cache.borrow_mut();
         cache.insert(SHARD, values[0].clone());
         for is_full in [true, false] {
-            cache.heap.set(if is_full { HeapPressure::Full } else { HeapPressure::Short });
+            cache.node_memory.simulate(if is_full { HeapPressure::Full } else { HeapPressure::Short });
             let found = [&blocks[0], &values[1]].map(|block| {
                 cache.insert(SHARD, block.clone());
                 cache.get(SHARD, &block.handle()).is_some()
