@@ -81,8 +81,7 @@ table! {
 /// as two further shards:
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
 ///   that writes tables more slowly than its leader. About the same again for each core that flushes. The
-///   sum of a core is flushed at an eighth of its part of `memory_bytes`, but not below `snapshot_bytes_max`
-///   (less with over eight cores). Busy shards refuse writes at twice that sum. It stays below seven times.
+///   sum of all is flushed at an eighth of `memory_bytes`, and stays within half of it, or 96 MiB.
 ///   With the default `snapshot_bytes_max` and spare memory, a shard's limit is up to four times as high.
 /// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
 ///   `block_cache_bytes` for each core.
