@@ -1,4 +1,4 @@
-// The cost of light loads and of many executors, saturation, and failover. All rows have three nodes.
+// The cost of light loads and of many executors, saturation, and failover.
 
 package main
 
@@ -37,6 +37,7 @@ var coreScenarios = []scenario{
 	{followers: 2, pause: 5, keepsServers: true, rows: []row{
 		{name: "idle-node", title: "idle node", cost: costShare, run: idle},
 	}},
+	ownCoreScenario(),
 	saturatedScenario("etcd"),
 	saturatedScenario("kv"),
 	{followers: 2, pause: 1, rows: []row{
@@ -64,6 +65,20 @@ func lightScenario(suffix, condition string, s scenario) scenario {
 	add("get", func(t *trial, item int) error {
 		return t.get(t.client(), key(items, item), oneItem(item, smallBytes))
 	})
+	return s
+}
+
+// ownCoreScenario has one node with one executor, so that two cores suffice for it and the client.
+func ownCoreScenario() scenario {
+	const flags = "--keys # --target clerk"
+	s := scenario{size: lightKeys, args: "--cores 1", pause: 1, load: preload(flags)}
+	for _, verb := range []string{"put", "get"} {
+		s.rows = append(s.rows, row{
+			name: "own-core-" + verb, title: "2,000 " + verb + "s a second, one node with its own core",
+			cost: costMedian, moreCosts: []cost{costCPU}, oursOnly: true,
+			run: loadRow(flags+" --rate 2000 --workload "+verb, 4),
+		})
+	}
 	return s
 }
 
