@@ -421,6 +421,15 @@ fn snapshots_are_requested_and_a_backup_is_streamed() {
 }
 
 #[test]
+fn a_node_that_cannot_learn_the_level_sends_no_base_of_an_archive() {
+    let edge = TestEdge::start();
+    with_client(&edge, |channel| async move {
+        let outcome = MaintenanceClient::new(channel).backup_shards(v1::BackupRequest {}).await;
+        assert_fails(outcome.map(|response| response.map(drop)), Code::Unavailable, Reason::NoLeader);
+    });
+}
+
+#[test]
 fn backups_over_the_limit_of_a_core_are_refused() {
     let edge = TestEdge::start_with(EdgeLimits { backups_max: 2, ..EdgeLimits::DEFAULT });
     with_client(&edge, |channel| async move {

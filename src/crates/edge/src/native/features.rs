@@ -20,6 +20,7 @@ use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
 use crate::scope::Scope;
 
+const LEVEL_UNKNOWN: &str = "this node cannot learn whether the cluster is finalized; try another node";
 /// The longest wait for a new cluster, for a record, or for the members.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -77,14 +78,18 @@ pub(super) async fn require_shard_batches<E: Env, S: Store>(
     if scope.store().is_finalized() {
         return Ok(());
     }
-    let unknown = "this node cannot learn whether the cluster is finalized; try another node";
     match Box::pin(has_level(scope, Level::SHARD_BATCHES, deadline)).await {
         Some(true) => Ok(()),
         Some(false) => Err(Status::unimplemented("ShardBatch needs a finalized cluster: see `kvctl status`")),
         // A Clerk repeats a refused probe. After this status it sends single calls, so its stale reads work.
-        None if is_probe => Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, unknown)),
-        None => Err(Status::new(Code::Unavailable, v1::Reason::NoLeader, unknown)),
+        None if is_probe => Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, LEVEL_UNKNOWN)),
+        None => Err(level_unknown()),
     }
+}
+
+/// The refusal of a call for which [`has_level`] has no answer.
+pub(super) fn level_unknown() -> Status {
+    Status::new(Code::Unavailable, v1::Reason::NoLeader, LEVEL_UNKNOWN)
 }
 
 fn describe(level: Level, obstacles: Vec<String>) -> v1::FeaturesResponse {

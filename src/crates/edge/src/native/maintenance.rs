@@ -15,7 +15,7 @@ use distribkv_client::wire::v1;
 use distribkv_cluster::place::additional_groups;
 use distribkv_env::{Env, Instant};
 
-use super::features::has_level;
+use super::features::{has_level, level_unknown};
 use super::{Scope, Service, UnaryCall, encode};
 use crate::access::{Caller, Freshness};
 use crate::call::{Messages, Reply};
@@ -73,11 +73,13 @@ pub(crate) async fn backup<E: Env, S: Store>(
         );
         return reply.fail(scope, &Status::overloaded(text));
     };
+    // A node that has missed the finalization would send a backup that the logs may not continue.
+    if method == Method::BackupShards && has_level(scope, Level::LOG_ARCHIVE, due).await.is_none() {
+        return reply.fail(scope, &level_unknown());
+    }
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let mut backup = scope.store().backup();
     if method == Method::BackupShards {
-        // A node that has missed the finalization would send a backup that the logs may not continue.
-        has_level(scope, Level::LOG_ARCHIVE, due).await;
         backup.omit_groups();
     }
     let sending = async {
