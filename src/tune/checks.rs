@@ -254,17 +254,18 @@ fn memory_setting(settings: &Settings, of_host: u64) -> Option<Finding> {
     let set = settings.node.memory_bytes;
     // The memtables of a node are flushed at an eighth of its memory.
     let needed = settings.node.snapshot_bytes_max.saturating_mul(8);
+    let usable = settings.memory_bytes(|| of_host);
     let has_large_memtables = settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max;
     let (wanted, change) = if set > of_host {
         let wanted = format!("at most the {} that this process has", Size(of_host));
         (wanted, "lower memory_bytes. Until then the node assumes that it has all of that memory")
-    } else if set > 0 && set < needed && has_large_memtables {
+    } else if usable < needed && has_large_memtables {
         let wanted = format!("{} for these settings", Size(needed));
         (wanted, "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced")
     } else {
         return None;
     };
-    let found = format!("memory_bytes is {}", Size(set));
+    let found = format!("memory_bytes is {}", Size(if set == 0 { usable } else { set }));
     Some(Finding::of("memory", Assessment::Better, found, &wanted).or_change(change))
 }
 
