@@ -129,7 +129,7 @@ struct PipelineState<O> {
     budget: Budget,
     out: RefCell<BytesMut>,
     /// The answers that wait for room in `out`. Their operations count as unanswered.
-    backlog: RefCell<VecDeque<(Answer, MemoryClaim)>>,
+    backlog: RefCell<VecDeque<(Answer, Option<MemoryClaim>)>>,
     /// The unanswered operations, by the number of their submission.
     operations: RefCell<Slab<Operation>>,
     bytes: Cell<usize>,
@@ -178,8 +178,11 @@ impl<O: PipelineOrder> PipelineState<O> {
             if self.is_full.get() {
                 while let Some(answer) = self.next_answer(context) {
                     let bytes = answer.1.as_ref().map_or(0, |result| result.encoded_len());
-                    let unread = self.budget.node_memory().claim(Use::UnreadAnswers);
-                    unread.set(if bytes > ANSWER_BYTES_SHORT { bytes } else { 0 });
+                    let claim = || self.budget.node_memory().claim(Use::UnreadAnswers);
+                    let unread = (bytes > ANSWER_BYTES_SHORT).then(claim);
+                    if let Some(unread) = &unread {
+                        unread.set(bytes);
+                    }
                     self.backlog.borrow_mut().push_back((answer, unread));
                 }
                 return;

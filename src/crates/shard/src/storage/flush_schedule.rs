@@ -71,7 +71,7 @@ pub(crate) struct Conditions<'a> {
     pub(crate) fits_disk: bool,
     /// The applied index is durable on the local disk.
     pub(crate) is_durable: bool,
-    /// The core needs the memory of the changes.
+    /// The node needs the memory of the changes.
     pub(crate) lacks_memory: bool,
 }
 

@@ -85,11 +85,23 @@ impl<'a, E: Env> Scheduler<'a, E> {
             it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings)
                 || it.storage.may_apply(it.state, settings) == Err(Wait::Spill)
                 || it.storage.memory.charge.needs_flush()
-                || it.storage.memory.charge.flush_from(0).is_some()
                 || !it.state.spills().is_empty()
         };
         let is_awaited = permits.snapshots.are_awaited() || self.space.level != Level::Enough;
-        self.shared.pace.set_urgent(is_awaited || self.groups.iter().any(waits));
+        self.shared
+            .pace
+            .set_urgent(is_awaited || self.flush_from().is_some() || self.groups.iter().any(waits));
+    }
+
+    /// The groups whose memtables count for the limit of the node.
+    fn counted(&self) -> impl Iterator<Item = &GroupWork<'a, E>> {
+        self.groups.iter().filter(|it| !it.is_damaged() && it.kind != GroupKind::System)
+    }
+
+    /// The size from which memtables have to be flushed, if the node needs memory of this core.
+    fn flush_from(&self) -> Option<usize> {
+        let sizes = self.counted().map(|it| it.state.memtable_bytes());
+        self.counted().next()?.storage.memory.charge.flush_from(sizes)
     }
 
     /// Freezes the groups of the next round, if the node has a permit left.
@@ -140,14 +152,13 @@ impl<'a, E: Env> Scheduler<'a, E> {
         }
         self.unpin();
         self.release_quiet_lanes();
-        let counted = self.groups.iter().filter(|it| !it.is_damaged() && it.kind != GroupKind::System);
-        let largest = counted.map(|it| it.state.memtable_bytes()).max().unwrap_or(0);
+        let largest = self.counted().map(|it| it.state.memtable_bytes()).max().unwrap_or(0);
+        let flush_from = self.flush_from();
         for (at, group) in self.groups.iter_mut().enumerate() {
             let bytes = group.state.memtable_bytes();
-            let lacks_memory =
-                group.storage.memory.charge.flush_from(largest).is_some_and(|least| bytes >= least)
-                    || group.storage.is_crowded(group.state, &config.snapshots)
-                    || group.storage.may_apply(group.state, &config.snapshots) == Err(Wait::Spill);
+            let lacks_memory = flush_from.is_some_and(|least| bytes >= least)
+                || group.storage.is_crowded(group.state, &config.snapshots)
+                || group.storage.may_apply(group.state, &config.snapshots) == Err(Wait::Spill);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
             let is_full =
                 bytes >= config.snapshots.memtable_bytes_max() || (lacks_memory && bytes == largest);

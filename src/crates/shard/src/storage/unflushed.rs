@@ -1,19 +1,20 @@
 //! Keeps the changes that no table contains within one limit for the node, whoever proposed them.
 //!
-//! | part of the limit | the groups with more than an equal part of the first row |
+//! | part of the limit | the groups with more than an equal part of a quarter |
 //! |---|---|
 //! | 1/4 | flush, the largest first |
 //! | 3/8 | apply more slowly |
 //! | 1/2 | refuse writes that add data |
 //! | all | apply nothing, and refuse deletes |
 //!
-//! Frozen memtables count beyond an eighth of the limit, and fully for the last row. A group that writes little
-//! meets the middle rows at 1.5 times these sizes, so it goes on while a busy neighbour waits.
+//! Frozen memtables and reservations count beyond an eighth of the limit. A group that writes little meets the
+//! last three rows at 1.5 times these sizes, so it goes on while a busy neighbour waits.
 //!
 //! Refusals protect neither a smaller follower nor the replay of a log, and a short entry can copy 128 MiB of
-//! stored values. An entry that copies more than a small *part* of the limit is *heavy*, and reserves its memory
-//! first. If that does not fit, it joins a queue. The first one of the queue counts as used, so the groups flush
-//! and the caches shrink. An entry above the limit runs when they hold little more than their parts.
+//! stored values. So once all changes exceed the limit, each group above a small *part* of it waits until its
+//! flush begins. An entry that copies more than that part is *heavy*, and reserves its memory first. If that
+//! does not fit, it joins a queue. The first one of the queue counts as used, so the groups flush and the caches
+//! shrink. An entry above the limit runs when they hold little more than their parts.
 //!
 //! Invariants:
 //! - A group that the others slow down may always flush itself, and no flush waits for a waiting entry.
@@ -133,11 +134,11 @@ impl Charge {
     /// `full_bytes`: the memtables of the node, scaled to that size.
     #[inline]
     pub(super) fn counted_bytes(&self, own: usize, is_light: bool, full_bytes: usize) -> usize {
-        if own <= self.equal_part {
+        if own <= self.equal_part || self.reserved > 0 {
             return own;
         }
         let mut used = self.sum(Use::Memtables);
-        if self.changes.can_flush {
+        if self.changes.can_flush && own > self.part {
             used = used.max(self.sum(Use::Changes).saturating_sub(self.bytes_max / SLACK_SHARE));
         }
         let flush_bytes = self.bytes_max / FLUSH_SHARE;
@@ -148,16 +149,17 @@ impl Charge {
         own.max(if is_light { scaled / 3 * 2 } else { scaled })
     }
 
-    /// The size from which memtables have to be flushed for the node. The smaller ones of a core wait if its
-    /// largest frees enough.
-    pub(super) fn flush_from(&self, largest: usize) -> Option<usize> {
-        let (used, flush_bytes) = (self.sum(Use::Memtables), self.bytes_max / FLUSH_SHARE);
-        let is_largest_enough = used.saturating_sub(largest) < flush_bytes / 2;
-        (used >= flush_bytes).then_some(if is_largest_enough {
-            largest
-        } else {
-            (self.equal_part / 2).max(1)
-        })
+    /// The size from which the memtables of a core have to be flushed for the node. Only a core above its share
+    /// flushes, and its smaller memtables wait if the largest frees half of that.
+    pub(super) fn flush_from(&self, sizes: impl Iterator<Item = usize>) -> Option<usize> {
+        if self.sum(Use::Memtables) < self.bytes_max / FLUSH_SHARE {
+            return None;
+        }
+        let (mut share, mut sum, mut largest) = (0, 0, 0);
+        for bytes in sizes {
+            (share, sum, largest) = (share + self.equal_part, sum + bytes, largest.max(bytes));
+        }
+        (sum >= share).then_some(if sum - largest < share / 2 { largest } else { self.equal_part / 2 }.max(1))
     }
 
     /// The bytes of stored values that the next entry may copy.
@@ -305,7 +307,9 @@ mod tests {
         assert_eq!(counted(changes(0, 83), &own, false), 144);
         assert_eq!(own.counted_bytes(4 * MIB, false, 64 * MIB), 4 * MIB, "it has only its equal part");
         assert_eq!(own.counted_bytes(40 * MIB, true, MIB), 40 * MIB, "its own limit holds too");
-        own.update(Changes { can_flush: false, ..changes(5, 0) });
+        own.reserved = 128 * MIB;
+        assert_eq!(counted(changes(0, 200), &own, false), 5, "a heavy entry has its memory");
+        own.applied(Changes { can_flush: false, ..changes(5, 0) });
         assert_eq!(counted(changes(0, 200), &own, false), 5, "deletes can free a full disk");
         assert_eq!(counted(changes(131, 0), &own, false), 272, "but only within the limit");
     }
@@ -314,9 +318,14 @@ mod tests {
     fn small_memtables_are_flushed_only_if_the_largest_is_not_enough() {
         let [mut group] = groups();
         group.update(changes(31, 60));
-        assert_eq!(group.flush_from(30 * MIB), None);
+        let mib = |group: &Charge, sizes: [usize; 4]| {
+            group.flush_from(sizes.into_iter().map(|mib| mib * MIB)).map(|bytes| bytes / MIB)
+        };
+        assert_eq!(mib(&group, [31, 0, 0, 0]), None);
         group.update(changes(32, 0));
-        assert_eq!([30, 12].map(|largest| group.flush_from(largest * MIB)), [Some(30 * MIB), Some(2 * MIB)]);
+        assert_eq!(mib(&group, [20, 1, 1, 1]), Some(20));
+        assert_eq!(mib(&group, [6, 6, 6, 6]), Some(2));
+        assert_eq!(mib(&group, [6, 3, 3, 3]), None, "another core is above its share");
     }
 
     #[test]
