@@ -233,7 +233,7 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
          recommends. --config overrides a profile"
     };
     if most <= limit
-        && let Some(finding) = memory_setting(settings, limit)
+        && let Some(finding) = memory_setting(settings, limit, most)
     {
         return finding.logged_at_start();
     }
@@ -250,22 +250,19 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
 }
 
 /// Reports a `memory_bytes` above the memory of the host, or too small for enlarged memtables.
-fn memory_setting(settings: &Settings, of_host: u64) -> Option<Finding> {
+fn memory_setting(settings: &Settings, of_host: u64, needed: u64) -> Option<Finding> {
     let set = settings.node.memory_bytes;
-    // The memtables of a node are flushed at an eighth of its memory.
-    let needed = settings.node.snapshot_bytes_max.saturating_mul(8);
-    let usable = settings.memory_bytes(|| of_host);
     let has_large_memtables = settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max;
     let (wanted, change) = if set > of_host {
         let wanted = format!("at most the {} that this process has", Size(of_host));
         (wanted, "lower memory_bytes. Until then the node assumes that it has all of that memory")
-    } else if usable < needed && has_large_memtables {
+    } else if set > 0 && set < needed && has_large_memtables {
         let wanted = format!("{} for these settings", Size(needed));
         (wanted, "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced")
     } else {
         return None;
     };
-    let found = format!("memory_bytes is {}", Size(if set == 0 { usable } else { set }));
+    let found = format!("memory_bytes is {}", Size(set));
     Some(Finding::of("memory", Assessment::Better, found, &wanted).or_change(change))
 }
 

@@ -53,7 +53,9 @@ pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -
     let (node, lanes) = (&settings.node, cores_with_lanes(settings, cores));
     let plan = MemoryPlan::new(memory_bytes, node.heap_ready_bytes);
     let core = plan.core(lanes as usize, lanes as usize, node.snapshot_bytes_max as usize);
-    let changes = plan.changes(node.snapshot_bytes_max as usize, false) as u64;
+    // With less, a single group could not reach the limits of its settings.
+    let changes =
+        (plan.changes(node.snapshot_bytes_max as usize, false) as u64).max(4 * node.snapshot_bytes_max);
     let of_lane =
         node.block_cache_bytes.max(core.cache_min as u64).saturating_add(core.recent_entries as u64);
     let in_flight = plan.in_flight(cores.max(1) as usize) as u64 * cores;
