@@ -47,8 +47,8 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     PROCESS_BYTES.saturating_add(of_shards).saturating_add(of_cores)
 }
 
-/// The memory that a node may use under load if it has `memory_bytes`: the sum of the limits in its plan, with
-/// the smallest caches. A node with plenty stays at [`memory_bytes_max`].
+/// The memory that a node may use under load if it has `memory_bytes`: the sum of the limits in its plan,
+/// with the smallest caches. A node with plenty stays at [`memory_bytes_max`].
 pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
     let (node, lanes) = (&settings.node, cores_with_lanes(settings, cores));
     let plan = MemoryPlan::new(memory_bytes, node.heap_ready_bytes);

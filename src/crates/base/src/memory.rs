@@ -102,7 +102,8 @@ impl MemoryPlan {
     }
 
     /// The limit of the changes that no table contains, if a group flushes at `memtable_bytes`. Many shards
-    /// fill the queues and read caches of the lanes while they catch up, so a small node leaves room for those.
+    /// fill the queues and read caches of the lanes while they catch up, so a small node leaves room for
+    /// those.
     #[must_use]
     pub fn changes(&self, memtable_bytes: usize, has_many_shards: bool) -> usize {
         let bytes = self.data.max(memtable_bytes.saturating_mul(4).min(96 << 20));

@@ -1,8 +1,8 @@
 //! The one count of the memory that a node has in use, and the pressure on its heap.
 //!
-//! Each user of memory holds a [`MemoryClaim`], and compares the sum of its [`Use`] with the node's [`MemoryPlan`].
-//! The caches get the rest. The allocator and small buffers claim nothing, so a thread of the server also
-//! measures the heap. The simulator invents that measurement.
+//! Each user of memory holds a [`MemoryClaim`], and compares the sum of its [`Use`] with the node's
+//! [`MemoryPlan`]. The caches get the rest. The allocator and small buffers claim nothing, so a thread of the
+//! server also measures the heap. The simulator invents that measurement.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -177,12 +177,7 @@ impl<O: PipelineOrder> PipelineState<O> {
             self.is_full.set(self.out.borrow().len() >= self.bytes_max);
             if self.is_full.get() {
                 while let Some(answer) = self.next_answer(context) {
-                    let bytes = answer.1.as_ref().map_or(0, |result| result.encoded_len());
-                    let claim = || self.budget.node_memory().claim(Use::UnreadAnswers);
-                    let unread = (bytes > ANSWER_BYTES_SHORT).then(claim);
-                    if let Some(unread) = &unread {
-                        unread.set(bytes);
-                    }
+                    let unread = self.count_unread(&answer);
                     self.backlog.borrow_mut().push_back((answer, unread));
                 }
                 return;
@@ -196,6 +191,13 @@ impl<O: PipelineOrder> PipelineState<O> {
             self.room.raise();
             self.answer(operation.tag, operation.begun, outcome);
         }
+    }
+
+    fn count_unread(&self, (_, outcome): &Answer) -> Option<MemoryClaim> {
+        let bytes = outcome.as_ref().ok().map(|it| it.encoded_len()).filter(|it| *it > ANSWER_BYTES_SHORT)?;
+        let unread = self.budget.node_memory().claim(Use::UnreadAnswers);
+        unread.set(bytes);
+        Some(unread)
     }
 
     fn next_answer(&self, context: &mut Context<'_>) -> Option<Answer> {

@@ -51,12 +51,12 @@ use crate::runner::pipeline::Pipeline;
 use crate::runner_config::Config;
 use crate::status::CoreStatus;
 use crate::storage::Storage;
+use crate::storage::budget::MemoryBudget;
 use crate::storage::files::cache::BlockCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
 use crate::storage::group::Resources;
 use crate::storage::log_holds::LogHolds;
-use crate::storage::memory::MemoryBudget;
 use crate::storage::shared::{Replicas, StateDamage};
 use crate::storage::shares::Bulk;
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, Wanted};
@@ -125,7 +125,8 @@ impl<E: Env> Runner<E> {
         Ok(Self { env, core, storage, wake, outgoing, stages: Stages::default() })
     }
 
-    /// Replaces the default budget before the core runs. It also sizes the cache, unless that has a fixed size.
+    /// Replaces the default budget before the core runs. It also sizes the cache, unless that has a fixed
+    /// size.
     #[doc(hidden)]
     pub fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
         self.storage.set_memory_budget(budget, cache_bytes);

@@ -7,21 +7,20 @@
 //! Invariant: a node's memory may delay an entry or refuse a proposal, but never changes what a replica
 //! applies.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
-use distribkv_base::memory::{CorePlan, LEASE_BYTES_MIN, MemoryPlan};
-use distribkv_base::node_memory::{HeapPressure, MemoryClaim, NodeMemory, Use};
+use distribkv_base::memory::CorePlan;
+use distribkv_base::node_memory::{HeapPressure, MemoryClaim, Use};
 use distribkv_cluster::place::GroupKind;
 use distribkv_env::{Env, Instant};
 
 use crate::runner_config::Config;
-use crate::share::Share;
+use crate::storage::budget::MemoryBudget;
 use crate::storage::group::Wait;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
 use crate::storage::shares::{Bulk, LIGHT_FACTOR, divide_by_rate};
-use crate::storage::unflushed::{Changes, Charge, HeavyEntries};
+use crate::storage::unflushed::Changes;
 
 /// The windows of this many groups need no further limit, which would make leaders send entries twice.
 const FEW_GROUPS: usize = 12;
@@ -29,77 +28,6 @@ const FEW_GROUPS: usize = 12;
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
 /// A core keeps heads only if it has this much memory for each key. About a quarter of them fit then.
 const BYTES_FOR_HEAD_MIN: u64 = 10;
-
-/// The budget of a node, shared by its cores.
-#[derive(Clone, Debug, Default)]
-pub struct MemoryBudget {
-    pub node_memory: NodeMemory,
-    heavy: Arc<HeavyEntries>,
-    /// One more than the size of [`Self::fix_head_memory`]. 0: it is not fixed.
-    for_heads: Arc<AtomicUsize>,
-}
-
-impl MemoryBudget {
-    #[must_use]
-    pub fn new(plan: MemoryPlan) -> Self {
-        Self { node_memory: NodeMemory::new(plan), ..Self::default() }
-    }
-
-    /// Gives the heads of each core their share of this size, whatever that of its cache. For tests.
-    #[doc(hidden)]
-    pub fn fix_head_memory(&self, bytes: usize) {
-        self.for_heads.store(bytes + 1, Ordering::Relaxed);
-    }
-}
-
-/// The claims of a group, and the limits that it has at present.
-pub(crate) struct GroupMemory {
-    pub(crate) charge: Charge,
-    pub(crate) waits: MemoryClaim,
-    pub(crate) answers: AnswerShare,
-    leases: MemoryClaim,
-    /// The unwritten bytes of its lane from which a follower drops large appends.
-    pub(crate) log_queue_bytes_max: usize,
-    /// The memory that the indexes of small blocks may take.
-    pub(super) small_index_bytes_max: u64,
-}
-
-/// The memory for the stored answers of one shard.
-pub(crate) struct AnswerShare {
-    pub(crate) bytes: usize,
-    /// The stored bytes above that.
-    pub(crate) excess: MemoryClaim,
-}
-
-impl AnswerShare {
-    /// Publishes the bytes that the shard uses.
-    pub(crate) fn publish(&self, used: usize) {
-        self.excess.set(used.saturating_sub(self.bytes));
-    }
-}
-
-impl GroupMemory {
-    /// The next check of the storage sets the limits.
-    pub(crate) fn new(MemoryBudget { node_memory, heavy, .. }: &MemoryBudget) -> Self {
-        Self {
-            charge: Charge::new(node_memory, heavy),
-            waits: node_memory.claim(Use::Waits),
-            answers: AnswerShare {
-                bytes: node_memory.plan().stored_answers,
-                excess: node_memory.claim(Use::ExcessAnswers),
-            },
-            leases: node_memory.claim(Use::Leases),
-            log_queue_bytes_max: usize::MAX,
-            small_index_bytes_max: u64::MAX,
-        }
-    }
-
-    /// The memory of its leases from which a leader proposes no further one.
-    pub(crate) fn lease_bytes_max(&self) -> usize {
-        let left = self.leases.node_memory().plan().leases.saturating_sub(self.leases.of_others());
-        Share::THREE_QUARTERS.of(left).max(LEASE_BYTES_MIN)
-    }
-}
 
 /// The memory of one core.
 pub(super) struct CoreMemory {
@@ -301,7 +229,7 @@ fn share_windows<E: Env>(groups: &mut [GroupWork<'_, E>], least: usize, most: us
 
 #[test]
 fn a_core_takes_what_the_others_leave_and_gives_back_their_equal_part() {
-    let budget = MemoryBudget::new(MemoryPlan::new(2000, 0));
+    let budget = MemoryBudget::new(distribkv_base::memory::MemoryPlan::new(2000, 0));
     let [first, second] = [(); 2].map(|()| CoreMemory::new(budget.clone(), None));
     assert_eq!(second.claim(100, 2), 1000);
     assert_eq!(first.claim(900, 2), 900);

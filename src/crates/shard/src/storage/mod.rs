@@ -10,11 +10,12 @@
 //! | `jobs`, `fetcher`, `head_reader`, `scrub`, `deletion`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
-//! | `memory`, `shares`, `unflushed`, `load_queue`, `space` | the budgets of memory and disk space |
+//! | `budget`, `memory`, `shares`, `unflushed`, `load_queue`, `space` | memory and disk space |
 //! | [`files`], [`transfer`] | tables on disk, and on their way to a peer |
 
 pub mod files;
 pub mod transfer;
+pub(crate) mod budget;
 mod core_load;
 mod deletion;
 mod fetcher;
@@ -26,7 +27,7 @@ mod head_reader;
 mod jobs;
 mod load_queue;
 pub(crate) mod log_holds;
-pub(crate) mod memory;
+mod memory;
 pub(crate) mod merge_policy;
 mod merges;
 mod scheduler;
@@ -56,6 +57,7 @@ use self::log_holds::LogHolds;
 use self::space::Level;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
+use crate::storage::budget::{GroupMemory, MemoryBudget};
 use crate::storage::core_load::CoreLoad;
 use crate::storage::fetcher::Fetcher;
 use crate::storage::group::{Resources, TaskGuard};
@@ -63,7 +65,7 @@ use crate::storage::group_work::GroupWork;
 use crate::storage::head_reader::HeadReader;
 use crate::storage::jobs::Job;
 use crate::storage::load_queue::{LARGE_LOAD_BYTES, LoadQueue};
-use crate::storage::memory::{CoreMemory, GroupMemory, MemoryBudget};
+use crate::storage::memory::CoreMemory;
 use crate::storage::scheduler::Scheduler;
 use crate::storage::shared::{BlockLoad, DeadValues, LOG_TARGET, Replicas, Shared, StateDamage};
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotReply};

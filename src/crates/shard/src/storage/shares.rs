@@ -19,8 +19,8 @@ const SMALL_ANSWER_BYTES: usize = 256 << 10;
 /// The sums of a core for entries that take many steps.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Bulk {
-    /// The part of the memtables that bulk deletes have added. Groups add to it as they apply entries, and each
-    /// check of the storage corrects it.
+    /// The part of the memtables that bulk deletes have added. Groups add to it as they apply entries, and
+    /// each check of the storage corrects it.
     pub(super) delete_bytes: usize,
     /// The same for the answers of unfinished entries, and the group that had the largest at the last check.
     pub(super) answer_bytes: usize,

@@ -7,19 +7,19 @@
 //! | 1/2 | refuse writes that add data |
 //! | all | apply nothing, and refuse deletes |
 //!
-//! Frozen memtables and reservations count beyond an eighth of the limit. A group that writes little meets the
-//! last three rows at 1.5 times these sizes, so it goes on while a busy neighbour waits.
+//! Frozen memtables and reservations count beyond an eighth of the limit. A group that writes little meets
+//! the last three rows at 1.5 times these sizes, so it goes on while a busy neighbour waits.
 //!
 //! Refusals protect neither a smaller follower nor the replay of a log, and a short entry can copy 128 MiB of
 //! stored values. So once all changes exceed the limit, each group above a small *part* of it waits until its
 //! flush begins. An entry that copies more than that part is *heavy*, and reserves its memory first. If that
-//! does not fit, it joins a queue. The first one of the queue counts as used, so the groups flush and the caches
-//! shrink. An entry above the limit runs when they hold little more than their parts.
+//! does not fit, it joins a queue. The first one of the queue counts as used, so the groups flush and the
+//! caches shrink. An entry above the limit runs when they hold little more than their parts.
 //!
 //! Invariants:
 //! - A group that the others slow down may always flush itself, and no flush waits for a waiting entry.
-//! - If a flush fails or has no room on the disk, only heavy entries wait for the frozen memtables. So deletes
-//!   can free space.
+//! - If a flush fails or has no room on the disk, only heavy entries wait for the frozen memtables. So
+//!   deletes can free space.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -149,8 +149,8 @@ impl Charge {
         own.max(if is_light { scaled / 3 * 2 } else { scaled })
     }
 
-    /// The size from which the memtables of a core have to be flushed for the node. Only a core above its share
-    /// flushes, and its smaller memtables wait if the largest frees half of that.
+    /// The size from which the memtables of a core have to be flushed for the node. Only a core above its
+    /// share flushes, and its smaller memtables wait if the largest frees half of that.
     pub(super) fn flush_from(&self, sizes: impl Iterator<Item = usize>) -> Option<usize> {
         if self.sum(Use::Memtables) < self.bytes_max / FLUSH_SHARE {
             return None;

@@ -13,9 +13,9 @@ use crate::route::etcd::{Body, LeaseTime};
 use crate::route::groups::Group;
 use crate::route::parcel::{CallId, Parcel};
 use crate::service::streams::Streams;
+use crate::storage::budget::{GroupMemory, MemoryBudget};
 use crate::storage::files::cache::{BlockCache, Pinned, SharedCache};
 use crate::storage::group::Blocks;
-use crate::storage::memory::{GroupMemory, MemoryBudget};
 use crate::turn::{Output, Turn};
 
 const SHARD: ShardId = ShardId(1);

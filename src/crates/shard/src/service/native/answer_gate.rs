@@ -25,8 +25,8 @@ use distribkv_state::kv::{
 
 use super::key_expiry::encoded;
 use crate::service::caller::Context;
+use crate::storage::budget::AnswerShare;
 use crate::storage::files::cache::Pinned;
-use crate::storage::memory::AnswerShare;
 
 /// The largest bound of a batch of small values. With its other outcomes it is still a medium answer.
 const SMALL_VALUES_BYTES_MAX: usize = AnswerBytes::MEDIUM_MAX - (64 << 10);
