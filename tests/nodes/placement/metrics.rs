@@ -40,7 +40,7 @@ async fn metrics_follow_the_moves_and_count_each_key_once() {
 
     let before = wait_for(cluster.node(1), "/metrics", 200, |_| true).await;
     cluster.start_ready(&[2]).await;
-    cluster.settle().await;
+    cluster.settle_with_transfers().await;
     expect_sums(&cluster, &[1], &[("server_groups hashed", half), ("store_keys hashed", half)]).await;
     expect_sums(&cluster, &all, &[("store_led_keys hashed", SHARDS), ("placement_moves", 0)]).await;
     let faults = ["server_problems", "replicas_learning", "replicas_arriving", "placement_degraded_shards"];

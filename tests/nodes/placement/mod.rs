@@ -98,6 +98,37 @@ impl Cluster {
         }
     }
 
+    /// Like [`Self::settle`], but transfers each leadership to its preferred node, which must run. Balancing
+    /// would do that only 30 s after an election. Also waits until each node has stored the catalog.
+    async fn settle_with_transfers(&self) {
+        self.kvctl("placement resume").await.assert_prints(&[]);
+        let clerk = healing::clerk_of(self);
+        let transfer = async || {
+            let placed = healing::view(&clerk).await;
+            let mut is_settled = placed.settled;
+            for (shard, row) in (0..).zip(&placed.shards) {
+                let to = row.holders[0];
+                if placed.moves.is_empty() && row.leader != to {
+                    is_settled = false;
+                    // The next probe shows the result.
+                    let request = v1::TransferLeadershipRequest { shard, to };
+                    _ = self.node(to).maintenance().transfer_leadership(request).await;
+                }
+            }
+            observe(placed, |_| is_settled)
+        };
+        let placed = WAIT.within(4 * WAIT_MAX).until("the preferred nodes lead", transfer).await;
+        for id in self.running() {
+            wait_until(&format!("node {id} has the catalog"), async || {
+                let own = clerk.members().placement_at(self.address(id)).await;
+                observe(own, |own| own.as_ref().is_ok_and(|it| it.revision >= placed.revision))
+            })
+            .await
+            .expect("it was observed");
+        }
+        self.settle().await;
+    }
+
     /// The ids of the nodes that were started, and not stopped.
     fn running(&self) -> Vec<u32> {
         self.nodes.iter().filter(|node| node.process.is_some()).map(|node| node.id).collect()
