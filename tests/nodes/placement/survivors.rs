@@ -246,7 +246,7 @@ async fn a_lagging_holder_does_not_hide_the_newer_copy_of_a_former_one() {
     cluster.wipe(1);
     cluster.start_with(1, "--recover");
     cluster.wait_until_ready(1).await;
-    cluster.settle().await;
+    cluster.settle_with_transfers().await;
     // Node 4 has the newest catalog, and the shards that node 1 does not hold.
     cluster.terminate(4).await;
     retire(&mut cluster);
