@@ -113,7 +113,8 @@ async fn no_call_reaches_a_stranger_while_an_endpoint_has_the_cluster() {
         wait_until("each node has a connection", is_connected).await;
     }
     let_in(&mut cluster, &strangers).await;
-    for clerk in clerks.iter().map(|clerk| clerk.with_timeout(Duration::from_secs(3))) {
+    let assert_calls_fail = async |clerk: &Clerk| {
+        let clerk = clerk.with_timeout(Duration::from_secs(3));
         let keyspace = clerk.keyspace();
         let (get, put, etcd_put, grant) = tokio::join!(
             clerk.get("k"),
@@ -122,7 +123,8 @@ async fn no_call_reaches_a_stranger_while_an_endpoint_has_the_cluster() {
             keyspace.grant(60)
         );
         assert!(get.is_err() && put.is_err() && etcd_put.is_err() && grant.is_err());
-    }
+    };
+    tokio::join!(assert_calls_fail(&clerks[0]), assert_calls_fail(&clerks[1]));
     let address = &cluster.node(2).address;
     let listed = clerks[0].keyspaces().list_at(address, Default::default()).await;
     for result in [
