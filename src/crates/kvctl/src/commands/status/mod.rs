@@ -70,7 +70,8 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         }
         tokio::time::sleep(STATUS_INTERVAL).await;
     };
-    let groups = Groups::read(&context.clerk, &nodes).await;
+    // A recovering node holds these calls until their deadline.
+    let groups = Groups::read(&context.clerk.with_timeout(context.timeout * 2 / 5), &nodes).await;
     let archivers = Archivers::read(context, &nodes, args.max_age).await;
     let objects = nodes.iter().map(|node| {
         let mut object = output::json_of_status(node, &groups, &problems);
