@@ -58,7 +58,7 @@ pub fn built_in(host: &Host, settings: &Settings) -> Choice {
     let (needed, memory) = (memory_bytes_max(&larger, cores(host).0), node_memory(host, settings));
     let sizes = format!("`throughput` may need {} of {}", Size(needed), Size(memory));
     if needed <= memory / THROUGHPUT_MEMORY_SHARE {
-        let reason = format!("{sizes}. It flushes less often than `balanced`, but a start replays more.");
+        let reason = format!("{sizes}. It takes more puts than `balanced`, but delays batches.");
         return choice("profile", "throughput", reason);
     }
     choice("profile", "balanced", format!("It sizes its flushes by the memory and the load. {sizes}."))
