@@ -44,6 +44,10 @@ pub fn advise(host: &Host, settings: &Settings, disk: Option<&Disk>) -> Vec<Choi
     let (changes, cache) = memory(host, settings, cores, lanes, disk);
     let mut choices = placed;
     choices.extend(log(host, settings, lanes, disk));
+    if settings.node.memory_bytes > 0 {
+        let reason = "The memory that the node was given. The other sizes assume it.";
+        choices.push(choice("memory_bytes", grouped(node_memory(host, settings)), reason));
+    }
     choices.extend([changes, tables_at_once(lanes, disk), cache, heap_ready(host, settings), spin(host)]);
     choices
 }
@@ -56,7 +60,7 @@ pub fn built_in(host: &Host, settings: &Settings) -> Choice {
     larger.node.snapshot_bytes_max =
         Settings::of_layers(&layer).expect("a built-in profile is valid").node.snapshot_bytes_max;
     let (needed, memory) = (memory_bytes_max(&larger, cores(host).0), node_memory(host, settings));
-    let sizes = format!("`throughput` may need {} of {}", Size(needed), Size(memory));
+    let sizes = format!("`throughput` may need {}, and the node has {}", Size(needed), Size(memory));
     if needed <= memory / THROUGHPUT_MEMORY_SHARE {
         let reason = format!("{sizes}. It takes more puts than `balanced`, but delays batches.");
         return choice("profile", "throughput", reason);
@@ -185,11 +189,7 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
     let fits = if with(changes, cache) <= budget {
         format!("The node then needs {} of {}", Size(with(changes, cache)), Size(limit))
     } else {
-        format!(
-            "Even with this minimum, a node with {shards} shards may need {} of {}: add memory",
-            Size(with(changes, cache)),
-            Size(limit)
-        )
+        format!("This is the minimum, because {} is little for {shards} shards", Size(limit))
     };
     (
         choice(

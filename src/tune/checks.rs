@@ -8,7 +8,7 @@ use super::assessment::Assessment;
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured};
-use super::memory::{cores_with_lanes, needed_bytes};
+use super::memory::{cores_with_lanes, enough_bytes, needed_bytes};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
 
@@ -220,7 +220,8 @@ fn evenness(what: &'static str, pace: &Pace) -> Finding {
 
 fn memory(host: &Host, settings: &Settings) -> Finding {
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
-    let most = needed_bytes(settings, cores, settings.memory_bytes(|| host.memory.limit()));
+    let of_node = settings.memory_bytes(|| host.memory.limit());
+    let (most, enough) = (needed_bytes(settings, cores, of_node), enough_bytes(settings, cores, of_node));
     let memory = &host.memory;
     let (by, limit) = match memory.cgroup_max {
         Some(limit) if limit < memory.total => (" by cgroup", limit),
@@ -233,37 +234,44 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
          recommends. --config overrides a profile"
     };
     if most <= limit
-        && let Some(finding) = memory_setting(settings, limit, most)
+        && let Some(finding) = memory_setting(settings, limit, most, enough)
     {
-        return finding.logged_at_start();
+        return finding;
     }
+    let is_tight = most > limit - limit / 8;
     let state = if most > limit {
         Assessment::Needed
-    } else if most > limit - limit / 8 || most > memory.available {
+    } else if is_tight || most > memory.available {
         Assessment::Better
     } else {
         Assessment::Ok
     };
     let found = format!("{}{by}, {} available", Size(limit), Size(memory.available));
-    let wanted = format!("{} for these settings", Size(most));
+    let wanted = format!("{} for these settings", Size(if is_tight { enough } else { most }));
     Finding::of("memory", state, found, &wanted).or_change(change).logged_at_start()
 }
 
-/// Reports a `memory_bytes` above the memory of the host, or too small for enlarged memtables.
-fn memory_setting(settings: &Settings, of_host: u64, needed: u64) -> Option<Finding> {
+/// Reports a `memory_bytes` above the memory of the host, or below the need of the node. A start does not log
+/// the latter with default memtables, because small nodes for development have it on purpose.
+fn memory_setting(settings: &Settings, of_host: u64, needed: u64, enough: u64) -> Option<Finding> {
     let set = settings.node.memory_bytes;
-    let has_large_memtables = settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max;
-    let (wanted, change) = if set > of_host {
-        let wanted = format!("at most the {} that this process has", Size(of_host));
-        (wanted, "lower memory_bytes. Until then the node assumes that it has all of that memory")
-    } else if set > 0 && set < needed && has_large_memtables {
-        let wanted = format!("{} for these settings", Size(needed));
-        (wanted, "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced")
-    } else {
-        return None;
+    let finding = |wanted: String, change| {
+        let found = format!("memory_bytes is {}", Size(set));
+        Finding::of("memory", Assessment::Better, found, &wanted).or_change(change)
     };
-    let found = format!("memory_bytes is {}", Size(set));
-    Some(Finding::of("memory", Assessment::Better, found, &wanted).or_change(change))
+    let wanted = format!("{} for these settings", Size(enough));
+    if set > of_host {
+        let wanted = format!("at most the {} that this process has", Size(of_host));
+        let change = "lower memory_bytes. Until then the node assumes that it has all of that memory";
+        Some(finding(wanted, change).logged_at_start())
+    } else if set == 0 || set >= needed {
+        None
+    } else if settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max {
+        let change = "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced";
+        Some(finding(wanted, change).logged_at_start())
+    } else {
+        Some(finding(wanted, "raise memory_bytes, or use fewer --cores. Under load the node may exceed it"))
+    }
 }
 
 fn swap(host: &Host) -> Finding {

@@ -63,9 +63,24 @@ pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -
     of_lane.saturating_mul(lanes).saturating_add(of_node).min(memory_bytes_max(settings, cores))
 }
 
+/// The least memory from `memory_bytes` on that holds [`needed_bytes`] with an eighth to spare, in steps of
+/// 256 MiB. The need grows with the memory, so the need of a node that is too small is not enough.
+pub(super) fn enough_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
+    // The bound keeps absurd settings from overflowing.
+    let needed = needed_bytes(settings, cores, memory_bytes).min(1 << 50);
+    let enough = (needed + needed / 7).next_multiple_of(256 << 20);
+    if enough <= memory_bytes { memory_bytes } else { enough_bytes(settings, cores, enough) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_is_too_small_learns_a_size_that_fits() {
+        let mib = |cores, memory: u64| enough_bytes(&Settings::default(), cores, memory << 20) >> 20;
+        assert_eq!([mib(1, 64), mib(2, 64), mib(2, 256), mib(2, 600)], [256, 512, 512, 600]);
+    }
 
     #[test]
     fn a_small_node_needs_less_until_its_cores_reach_their_minimums() {

@@ -256,7 +256,21 @@ fn the_advice_follows_the_memory_of_the_settings() {
     let mut settings = Settings::default();
     settings.node.memory_bytes = 1 << 30;
     let limited = Host { memory: Memory { cgroup_max: Some(1 << 30), ..good_host().memory }, ..good_host() };
-    assert_eq!(advise(&good_host(), &settings, None), advise(&limited, &Settings::default(), None));
+    let mut choices = advise(&good_host(), &settings, None);
+    let profile = [("profile".to_owned(), page::profile_text(&choices, "a test"))];
+    assert_eq!(Settings::of_layers(&profile).expect("the profile is valid").node.memory_bytes, 1 << 30);
+    choices.retain(|choice| choice.key != "memory_bytes");
+    assert_eq!(choices, advise(&limited, &Settings::default(), None));
+}
+
+#[test]
+fn a_memory_setting_below_the_need_is_reported_but_not_at_a_start() {
+    let (mut host, mut settings) = (good_host(), Settings::default());
+    (host.cpus.executors, settings.node.memory_bytes) = (Ok(2), 256 << 20);
+    let found = findings(&host, &settings, &Measured::default());
+    let memory = found.iter().find(|finding| finding.what == "memory").expect("the memory is checked");
+    assert_eq!((memory.state, &*memory.wanted), (State::Better, "512 MiB for these settings"));
+    assert!(matters_at_start(&host, &settings).all(|finding| finding.what != "memory"));
 }
 
 #[test]
