@@ -233,11 +233,6 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
         "add memory, or lower snapshot_bytes_max and block_cache_bytes to the values that `kvserver tune` \
          recommends. --config overrides a profile"
     };
-    if most <= limit
-        && let Some(finding) = memory_setting(settings, limit, most, enough)
-    {
-        return finding;
-    }
     let is_tight = most > limit - limit / 8;
     let state = if most > limit {
         Assessment::Needed
@@ -246,6 +241,12 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
     } else {
         Assessment::Ok
     };
+    if most <= limit
+        && let Some(finding) = memory_setting(settings, limit, most, enough.min(limit))
+        && (finding.at_start || state == Assessment::Ok)
+    {
+        return finding;
+    }
     let found = format!("{}{by}, {} available", Size(limit), Size(memory.available));
     let wanted = format!("{} for these settings", Size(if is_tight { enough } else { most }));
     Finding::of("memory", state, found, &wanted).or_change(change).logged_at_start()
@@ -270,7 +271,7 @@ fn memory_setting(settings: &Settings, of_host: u64, needed: u64, enough: u64) -
         let change = "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced";
         Some(finding(wanted, change).logged_at_start())
     } else {
-        Some(finding(wanted, "raise memory_bytes, or use fewer --cores. Under load the node may exceed it"))
+        Some(finding(wanted, "raise memory_bytes, or use fewer --cores or a lower block_cache_bytes"))
     }
 }
 

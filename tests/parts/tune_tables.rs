@@ -271,6 +271,14 @@ fn a_memory_setting_below_the_need_is_reported_but_not_at_a_start() {
     let memory = found.iter().find(|finding| finding.what == "memory").expect("the memory is checked");
     assert_eq!((memory.state, &*memory.wanted), (State::Better, "512 MiB for these settings"));
     assert!(matters_at_start(&host, &settings).all(|finding| finding.what != "memory"));
+
+    let mut in_cgroup = |mib: u64| {
+        host.memory.cgroup_max = Some(mib << 20);
+        let found = findings(&host, &settings, &Measured::default());
+        found.into_iter().find(|finding| finding.what == "memory").expect("the memory is checked")
+    };
+    assert_eq!(in_cgroup(400).wanted, "400 MiB for these settings", "the host has no more");
+    assert!(in_cgroup(300).at_start, "the host itself is short of memory");
 }
 
 #[test]
