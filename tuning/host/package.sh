@@ -56,6 +56,19 @@ pack() {
   tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$@"
 }
 
+# build_id PROGRAM
+build_id() {
+  readelf --notes "$1" | grep -oP 'Build ID: \K\w+'
+}
+
+# add_build_id PROGRAM: a C compiler asks the linker for one only if its distribution has configured that.
+add_build_id() {
+  # The lengths of the name and of the id, the type NT_GNU_BUILD_ID, the name, and the id.
+  printf '\4\0\0\0\24\0\0\0\3\0\0\0GNU\0%b' "$(sha1sum <"$1" | cut -c -40 | sed 's/../\\x&/g')" >"$work/note"
+  "${cross}objcopy" --add-section .note.gnu.build-id="$work/note" "$1"
+  "${cross}objcopy" --set-section-alignment .note.gnu.build-id=4 "$1"
+}
+
 # Moves the symbols of each program to the path where debuggers and backtraces look for its build id.
 strip_programs() {
   local program id symbols
@@ -65,13 +78,14 @@ strip_programs() {
       echo "$0: warning: $programs has no loadgen, so the packages lack it" >&2
       continue
     fi
-    id=$(readelf --notes "$programs/$program" | grep -oP 'Build ID: \K\w+') ||
-      fail "$programs/$program is not a program with a build id"
+    "${cross}objcopy" "$programs/$program" "$work/bin/$program" || fail "$programs/$program is not a program"
+    build_id "$work/bin/$program" >/dev/null || add_build_id "$work/bin/$program"
+    id=$(build_id "$work/bin/$program")
     symbols=$work/symbols/.build-id/${id:0:2}/${id:2}.debug
     mkdir -p "${symbols%/*}"
-    "${cross}objcopy" --only-keep-debug "$programs/$program" "$symbols"
+    "${cross}objcopy" --only-keep-debug "$work/bin/$program" "$symbols"
     chmod 644 "$symbols"
-    "${cross}objcopy" --strip-all "$programs/$program" "$work/bin/$program"
+    "${cross}objcopy" --strip-all "$work/bin/$program"
   done
 }
 
