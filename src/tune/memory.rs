@@ -63,7 +63,7 @@ pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -
     of_lane.saturating_mul(lanes).saturating_add(of_node).min(memory_bytes_max(settings, cores))
 }
 
-/// The least memory from `memory_bytes` on that holds [`needed_bytes`] with an eighth to spare, in steps of
+/// A memory of at least `memory_bytes` that holds [`needed_bytes`] with an eighth to spare, rounded up to
 /// 256 MiB. The need grows with the memory, so the need of a node that is too small is not enough.
 pub(super) fn enough_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
     // The bound keeps absurd settings from overflowing.
@@ -79,7 +79,8 @@ mod tests {
     #[test]
     fn a_node_that_is_too_small_learns_a_size_that_fits() {
         let mib = |cores, memory: u64| enough_bytes(&Settings::default(), cores, memory << 20) >> 20;
-        assert_eq!([mib(1, 64), mib(2, 64), mib(2, 256), mib(2, 600)], [256, 512, 512, 600]);
+        assert_eq!([mib(1, 64), mib(2, 64), mib(2, 256), mib(2, 600)], [256, 512, 512, 768]);
+        assert_eq!([mib(2, 512), mib(2, 2000)], [512, 2000], "these hold their rounded need");
     }
 
     #[test]
