@@ -8,7 +8,7 @@ use super::assessment::Assessment;
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured};
-use super::memory::{cores_with_lanes, enough_bytes, needed_bytes};
+use super::memory::{CACHE_BYTES_MIN, cores_with_lanes, enough_bytes, needed_bytes};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
 
@@ -242,7 +242,7 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
         Assessment::Ok
     };
     if most <= limit
-        && let Some(finding) = memory_setting(settings, limit, most, enough.min(limit))
+        && let Some(finding) = memory_setting(settings, cores, limit, most, enough)
         && (finding.at_start || state == Assessment::Ok)
     {
         return finding;
@@ -254,25 +254,30 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
 
 /// Reports a `memory_bytes` above the memory of the host, or below the need of the node. A start does not log
 /// the latter with default memtables, because small nodes for development have it on purpose.
-fn memory_setting(settings: &Settings, of_host: u64, needed: u64, enough: u64) -> Option<Finding> {
-    let set = settings.node.memory_bytes;
-    let finding = |wanted: String, change| {
+fn memory_setting(settings: &Settings, cores: u64, limit: u64, needed: u64, enough: u64) -> Option<Finding> {
+    let (node, set) = (&settings.node, settings.node.memory_bytes);
+    let finding = |wanted: &str, change: &str| {
         let found = format!("memory_bytes is {}", Size(set));
-        Finding::of("memory", Assessment::Better, found, &wanted).or_change(change)
+        Finding::of("memory", Assessment::Better, found, wanted).or_change(change)
     };
-    let wanted = format!("{} for these settings", Size(enough));
-    if set > of_host {
-        let wanted = format!("at most the {} that this process has", Size(of_host));
+    if set > limit {
+        let wanted = format!("at most the {} that this process has", Size(limit));
         let change = "lower memory_bytes. Until then the node assumes that it has all of that memory";
-        Some(finding(wanted, change).logged_at_start())
-    } else if set == 0 || set >= needed {
-        None
-    } else if settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max {
-        let change = "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced";
-        Some(finding(wanted, change).logged_at_start())
-    } else {
-        Some(finding(wanted, "raise memory_bytes, or use fewer --cores or a lower block_cache_bytes"))
+        return Some(finding(&wanted, change).logged_at_start());
     }
+    if set == 0 || set >= needed {
+        return None;
+    }
+    let wanted = format!("{} for these settings", Size(enough));
+    let more = if enough > limit { "add memory and raise memory_bytes" } else { "raise memory_bytes" };
+    if node.snapshot_bytes_max > Node::default().snapshot_bytes_max {
+        let change = format!("{more}, or lower snapshot_bytes_max, for example with --profile balanced");
+        return Some(finding(&wanted, &change).logged_at_start());
+    }
+    let fewer_cores = if cores > 1 { ", or use fewer --cores" } else { "" };
+    let less_cache =
+        if node.block_cache_bytes > CACHE_BYTES_MIN { ", or lower block_cache_bytes" } else { "" };
+    Some(finding(&wanted, &format!("{more}{fewer_cores}{less_cache}")))
 }
 
 fn swap(host: &Host) -> Finding {

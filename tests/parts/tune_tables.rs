@@ -277,8 +277,23 @@ fn a_memory_setting_below_the_need_is_reported_but_not_at_a_start() {
         let found = findings(&host, &settings, &Measured::default());
         found.into_iter().find(|finding| finding.what == "memory").expect("the memory is checked")
     };
-    assert_eq!(in_cgroup(400).wanted, "400 MiB for these settings", "the host has no more");
+    assert_eq!(in_cgroup(400).wanted, "512 MiB for these settings", "400 MiB would be reported again");
     assert!(in_cgroup(300).at_start, "the host itself is short of memory");
+}
+
+#[test]
+fn the_advice_for_a_low_memory_setting_names_only_changes_that_help() {
+    let change = |cores, host_mib: u64, cache_mib: u64| {
+        let (mut host, mut settings) = (good_host(), Settings::default());
+        (host.cpus.executors, host.memory.cgroup_max) = (Ok(cores), Some(host_mib << 20));
+        (settings.node.memory_bytes, settings.node.block_cache_bytes) = (128 << 20, cache_mib << 20);
+        let found = findings(&host, &settings, &Measured::default());
+        found.into_iter().find(|finding| finding.what == "memory").expect("the memory is checked").change
+    };
+    assert_eq!(change(1, 4096, 0), "raise memory_bytes");
+    assert_eq!(change(1, 4096, 256), "raise memory_bytes, or lower block_cache_bytes");
+    assert_eq!(change(2, 4096, 0), "raise memory_bytes, or use fewer --cores");
+    assert_eq!(change(4, 512, 0), "add memory and raise memory_bytes, or use fewer --cores");
 }
 
 #[test]
