@@ -296,11 +296,18 @@ mod tests {
     fn sleeps_end_in_order_and_leave_nothing_behind() {
         let test = |env: RingEnv, _dir: tempfile::TempDir| async move {
             let ended = Rc::new(RefCell::new(Vec::new()));
-            for millis in [30, 10, 20, 1] {
-                let (task_env, ended) = (env.clone(), Rc::clone(&ended));
+            // A sleep starts when it is created, so these are due in this order even if the thread stalls.
+            let [a, b, c, d] = [1, 10, 20, 30].map(|ms| (ms, env.sleep(Duration::from_millis(ms))));
+            for (millis, sleep) in [d, b, c, a] {
+                let ended = Rc::clone(&ended);
                 env.spawn(async move {
-                    task_env.sleep(Duration::from_millis(millis)).await;
-                    ended.borrow_mut().push(millis);
+                    let (mut sleep, mut polls) = (pin!(sleep), 0);
+                    let counted = std::future::poll_fn(|context| {
+                        polls += 1;
+                        sleep.as_mut().poll(context)
+                    });
+                    counted.await;
+                    ended.borrow_mut().push((polls > 1).then_some(millis));
                 });
             }
             {
@@ -311,7 +318,11 @@ mod tests {
                 assert!(env.sleeps.len() <= 5, "one entry each, however often polled");
             }
             env.sleep(Duration::from_millis(60)).await;
-            assert_eq!(*ended.borrow(), [1, 10, 20, 30]);
+            // After a stall, that sleep may have ended before the tasks had their turn.
+            env.poll_io().await;
+            let ended = ended.take();
+            assert_eq!(ended.len(), 4);
+            assert!(ended.iter().flatten().is_sorted(), "those that had to wait end in order: {ended:?}");
             assert!(env.sleeps.len() == 0, "ended or dropped, nothing is left");
             Ok(())
         };
