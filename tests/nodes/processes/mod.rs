@@ -50,6 +50,7 @@ pub mod relay;
 pub mod sample;
 pub mod skip;
 pub mod small_disk;
+mod socket_owner;
 pub mod stored;
 pub mod wait;
 pub mod web;

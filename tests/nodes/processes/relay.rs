@@ -1,9 +1,9 @@
 //! A TCP proxy at the advertised address of a node. It slows, freezes, closes or cuts connections.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
 use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::socket_owner::is_from;
 use super::{Cluster, free_port};
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -25,17 +26,6 @@ pub fn hide_node(cluster: &mut Cluster, id: u32) -> String {
     let peers = cluster.addresses().join(",");
     cluster.node_mut(id).membership = Some(format!("--id {id} --peers {peers} --listen {hidden}"));
     hidden
-}
-
-/// Whether a process has the first end of a connection between two ports.
-fn is_from(process: u32, (from, to): (u16, u16)) -> bool {
-    let ends = [from, to].map(|port| format!(":{port:04X}"));
-    let sockets = fs::read_to_string("/proc/net/tcp").expect("/proc is mounted");
-    let mut sockets = sockets.lines().map(|line| Vec::from_iter(line.split_whitespace()));
-    let inode = sockets.find(|it| it[1].ends_with(&ends[0]) && it[2].ends_with(&ends[1])).map(|it| it[9]);
-    let socket = format!("socket:[{}]", inode.unwrap_or_default());
-    let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-    files.flat_map(|file| fs::read_link(file.path())).any(|target| target.as_os_str() == socket.as_str())
 }
 
 #[derive(Clone, Copy)]
@@ -115,9 +105,8 @@ impl Relay {
         let mut node = TcpStream::connect(&self.backend).await?;
         client.set_nodelay(true)?;
         node.set_nodelay(true)?;
-        let (mut cut, ports) =
-            (self.cut.subscribe(), (client.peer_addr()?.port(), client.local_addr()?.port()));
-        let is_cut = async { cut.wait_for(|all| all.iter().any(|it| is_from(*it, ports))).await.is_ok() };
+        let (mut cut, ends) = (self.cut.subscribe(), [client.peer_addr()?, client.local_addr()?]);
+        let is_cut = async { cut.wait_for(|all| all.iter().any(|it| is_from(*it, ends))).await.is_ok() };
         let (requests, to_client) = client.split();
         let (answers, to_node) = node.split();
         let back = if matches!(self.speed, Speed::Delayed(_)) { Speed::Full } else { self.speed };
