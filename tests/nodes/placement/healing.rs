@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use distribkv::client::Clerk;
 use distribkv::wire::v1;
+use distribkv_log::table_of_name;
 
 use crate::processes::loadgen::AuditedLoad;
 use crate::processes::small_disk::SmallDisk;
@@ -95,12 +96,13 @@ impl Cluster {
         self.wait_for_status(&format!("replaced; start it, or run `kvctl member remove {id}`")).await;
     }
 
-    /// The size of a node's tables and value files.
+    /// The size of a node's tables and value files, without those of the shared groups.
     pub(super) fn stored_bytes(&self, id: u32) -> u64 {
         let dir = &self.node(id).data_dir;
         let lane = fs::read_dir(dir.join("lane-0")).or_else(|_| fs::read_dir(dir.join("member/lane-0")));
         let files = lane.expect("the node has run").flatten();
-        let stored = files.filter(|file| file.file_name().to_string_lossy().starts_with("table-"));
+        let is_of_shard = |name: &str| table_of_name(name).is_some_and(|(group, _)| group.0 < SHARDS);
+        let stored = files.filter(|file| is_of_shard(&file.file_name().to_string_lossy()));
         stored.flat_map(|file| file.metadata()).map(|it| it.len()).sum()
     }
 }
@@ -127,7 +129,7 @@ async fn a_dead_holder_is_replaced_and_gets_its_share_when_it_returns() {
     cluster.start_ready(&[1]).await;
     wait_until("node 1 drops its replicas", async || {
         let held = (cluster.local_shards(1).await, cluster.stored_bytes(1));
-        observe(held, |(shards, bytes)| shards.is_empty() && *bytes < VALUE_BYTES as u64)
+        observe(held, |(shards, bytes)| shards.is_empty() && *bytes == 0)
     })
     .await;
     wait_until("node 1 is alive", async || !view(&clerk).await.members[0].dead).await;
