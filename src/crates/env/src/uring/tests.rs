@@ -1,7 +1,9 @@
 //! The guarantees of the driver, which epoll's executor gives too.
 
 use std::cell::Cell;
+use std::fs;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::Command;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -72,15 +74,27 @@ fn a_poll_waits_for_a_chain_of_tasks() {
     });
 }
 
+/// The CPU time of the thread that has this folder in `/proc`.
+fn cpu_time(thread: &Path) -> Duration {
+    let text = fs::read_to_string(thread.join("schedstat")).expect("Linux measures it");
+    Duration::from_nanos(text.split(' ').next().and_then(|nanos| nanos.parse().ok()).expect("a number"))
+}
+
 #[test]
 fn an_idle_executor_sleeps() {
     run(async |env| {
         // The timer has expired, and the eventfd is written.
         env.sleep(PAUSE).await;
         env.offload(|| thread::sleep(PAUSE)).await;
-        let before = env.cpu_time().expect("Linux measures it");
-        env.offload(|| thread::sleep(25 * PAUSE)).await;
-        let used = env.cpu_time().expect("Linux measures it") - before;
+        let executor = fs::canonicalize("/proc/thread-self")?;
+        // The executor's work for this call is left out. In an emulator it can take longer than the limit.
+        let measure = move || {
+            thread::sleep(10 * PAUSE);
+            let before = cpu_time(&executor);
+            thread::sleep(25 * PAUSE);
+            cpu_time(&executor) - before
+        };
+        let used = env.offload(measure).await;
         assert!(used < PAUSE, "{used:?}");
         Ok(())
     });
