@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_lite::future::{poll_once, yield_now};
 
 use crate::backend::Backend;
+use crate::os::cpu::awake_time;
 use crate::os::test_allocator::allocated_bytes;
 use crate::ring::{RingEnv, RingFile};
 use crate::testing::{assert_passes, backends, own_program, run, run_on, skip};
@@ -82,12 +83,17 @@ fn cpu_time(thread: &Path) -> Duration {
 
 #[test]
 fn an_idle_executor_sleeps() {
+    // The kernel updates the count at a context switch, so a new thread can still show zero.
+    thread::sleep(PAUSE);
+    if awake_time().is_none() {
+        return skip("the kernel does not count the time of threads");
+    }
     run(async |env| {
         // The timer has expired, and the eventfd is written.
         env.sleep(PAUSE).await;
         env.offload(|| thread::sleep(PAUSE)).await;
         let executor = fs::canonicalize("/proc/thread-self")?;
-        // The executor's work for this call is left out. In an emulator it can take longer than the limit.
+        // The executor's work for `offload` is left out. In an emulator it can take longer than the limit.
         let measure = move || {
             thread::sleep(10 * PAUSE);
             let before = cpu_time(&executor);
