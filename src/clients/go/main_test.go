@@ -76,7 +76,7 @@ func freePorts() int {
 		return err == nil && listener.Close() == nil
 	}
 	for range 100 {
-		if port := 12_000 + rand.N(8000); isFree(port) && isFree(port+1) && isFree(port+2) {
+		if port := 12_000 + rand.N(7998); isFree(port) && isFree(port+1) && isFree(port+2) {
 			return port
 		}
 	}
