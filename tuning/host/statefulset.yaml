@@ -70,7 +70,7 @@ spec:
         seccompProfile: {type: Localhost, localhostProfile: seccomp.json}
       containers:
         - name: kvserver
-          image: registry.example/distribkv:0.7.0
+          image: registry.example/distribkv:0.8.0
           command: [kvserver]
           args:
             - --name=$(POD_NAME)

@@ -15,7 +15,7 @@ from support import CONDA_BIN, ETCD
 
 PAGE = Path(__file__).resolve().parents[3] / "proto" / "etcd" / "migration" / "kubernetes.md"
 KUBEADM = str(CONDA_BIN / "kubeadm")
-IMAGE = "registry.example.com/distribkv/etcd:0.7.0"
+IMAGE = "registry.example.com/distribkv/etcd:0.8.0"
 PATCHES = "--patches=/etc/kubernetes/patches"
 # admin.conf has a token here, and no certificate that kubeadm could renew.
 UPGRADE = ["upgrade", "node", "phase", "control-plane", "--certificate-renewal=false"]

@@ -55,7 +55,7 @@ from ._types import (
 
 # protoc writes the stubs of kv.proto to `distribkv/v1`. This package would otherwise hide a program's own.
 __path__ = pkgutil.extend_path(__path__, __name__)
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 __all__ = [
     "Append",
     "AppendResult",
