@@ -28,6 +28,7 @@ use crate::processes::{Cluster, Exit, KVCTL, KVSERVER, Process, WAIT_MAX, free_p
 
 mod bursts;
 mod forms;
+mod issuing;
 mod peers;
 mod variables;
 

@@ -47,7 +47,7 @@ impl LocalTls {
         }
         let ca = Authority::new(CA_NAME)?;
         let hosts = &["localhost", "127.0.0.1", "::1"];
-        ca.issue(Subject { name: "node", hosts, days: VALID_DAYS })?.write(&self.dir, "node")?;
+        ca.issue(Subject { name: Subject::NODE, hosts, days: VALID_DAYS })?.write(&self.dir, "node")?;
         ca.issue(Subject { name: "root", hosts: &[], days: VALID_DAYS })?.write(&self.dir, "client")?;
         fs::write(self.dir.join("ca.crt"), ca.pem())
     }
@@ -60,7 +60,7 @@ impl LocalTls {
             }
             command.arg(format!("{prefix}client-cert-auth"));
         }
-        command.args(["--peer-cert-allowed-cn", "node"]);
+        command.args(["--peer-cert-allowed-cn", Subject::NODE]);
     }
 
     /// The flags for kvctl, loadgen, etcdctl and curl, each followed by a space.

@@ -47,6 +47,7 @@ Examples:
   kvctl keyspace create team-a --port 2381 --quota 2GiB
   kvctl watch --prefix config/
   kvctl usage /registry/ --depth 1
+  kvctl cert create --dir certs --node kv1.example --client root
   kvctl backup monday.kvbackup
   kvctl archive run s3://backups/prod --all-keyspaces
   kvctl --endpoints 10.0.0.1:10001,10.0.0.2:10001 status";

@@ -23,7 +23,7 @@ use serde_json::json;
 use cli::Args;
 use commands::archive::args::ArchiveCommand;
 use commands::keyspace::args::KeyspaceCommand;
-use commands::{Command, archive};
+use commands::{Command, archive, cert};
 use shared::failure::{Failure, UNAVAILABLE};
 use shared::print::note_with;
 use shared::values::{KEYSPACE_VARIABLE, KeyspaceName};
@@ -64,13 +64,14 @@ async fn run(Args { global, command }: Args, version: &'static str) -> Result<()
     let selected = selection::select(&command, global.keyspace.clone(), std::env::var_os(KEYSPACE_VARIABLE))?;
     let only = selected.as_ref().map(KeyspaceName::name);
     let keyspace = match &command {
-        // These three need no cluster, and so no password or certificate.
+        // These need no cluster, and so no password or certificate.
         Command::Archive(ArchiveCommand::List { url, native }) => {
             return archive::list(url, *native, only, global.output).await;
         }
         Command::Archive(ArchiveCommand::Verify(args)) => {
             return archive::verify(args, only, global.output).await;
         }
+        Command::Cert(command) => return cert::run(command, global.output),
         Command::Version => {
             let json = json!({"version": env!("CARGO_PKG_VERSION")});
             return global

@@ -1,22 +1,31 @@
-//! A throwaway CA, for `kvserver local --tls` and for tests. Its key exists only in memory.
+//! A CA and its certificates, for `kvctl cert`, `kvserver local --tls` and tests.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair,
     KeyUsagePurpose,
 };
+use rustls::pki_types::DnsName;
+use x509_parser::extensions::ParsedExtension;
 
-use super::certificate::{DAY_SECONDS, now};
+use super::certificate::{Certificate, DAY_SECONDS, date, now};
+use super::fault::Holder;
+use super::files::File;
+use super::{credentials, pem};
 
 const CA_DAYS: i64 = 3650;
 
-/// A CA with a new key.
-pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+/// A CA with its key.
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pem: String,
+}
 
 /// The holder of a certificate.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +36,24 @@ pub struct Subject<'a> {
     pub hosts: &'a [&'a str],
     /// Days until the certificate expires. Negative: it has expired.
     pub days: i64,
+}
+
+impl Subject<'_> {
+    /// The common name that all nodes share. No client may have it.
+    #[doc(hidden)]
+    pub const NODE: &'static str = "node";
+
+    /// Whether a certificate can name this host: an IP address, a DNS name, or a wildcard for its first label.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_host(host: &str) -> bool {
+        match host.parse::<IpAddr>() {
+            Ok(address) => !address.is_unspecified(),
+            Err(_) => {
+                !host.ends_with('.') && DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_ok()
+            }
+        }
+    }
 }
 
 /// A certificate and its key, in PEM.
@@ -45,15 +72,44 @@ impl Authority {
     pub fn new(name: &str) -> io::Result<Self> {
         let mut params = params_of(Subject { name, hosts: &[], days: CA_DAYS })?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let issuer = KeyPair::generate().and_then(|key| CertifiedIssuer::self_signed(params, key));
-        issuer.map(Self).map_err(io::Error::other)
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let pem = params.self_signed(&key).map_err(io::Error::other)?.pem();
+        Ok(Self { issuer: Issuer::new(params, key), pem })
+    }
+
+    /// Reads a CA that stays valid for this number of days. It is the first certificate of its file.
+    #[doc(hidden)]
+    pub fn load(cert: &Path, key: &Path, days: u64) -> io::Result<Self> {
+        let (cert, key) = (File::read(cert)?, File::read(key)?);
+        let pair = credentials::KeyPair::parse(&cert, &key, Holder::Node)?;
+        if pair.not_after < now() + days * DAY_SECONDS {
+            let end = date(pair.not_after);
+            let text =
+                format!("the CA expires on {end}, within {days} days; pass fewer --days, or replace the CA");
+            return Err(cert.error(text).into());
+        }
+        let der = pem::private_key(&key.bytes).map_err(|reason| key.error(reason))?;
+        let signer = KeyPair::try_from(&der).map_err(|error| key.error(error))?;
+        let params = params_of_ca(&pair.certified.cert[0], &signer).map_err(|reason| cert.error(reason))?;
+        let text = String::from_utf8_lossy(&cert.bytes);
+        if text.contains("PRIVATE KEY") {
+            return Err(cert.error("the file must hold no key, because each node gets a copy").into());
+        }
+        Ok(Self { issuer: Issuer::new(params, signer), pem: text.into_owned() })
+    }
+
+    /// The certificate and the key of the CA itself.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own(&self) -> Issued {
+        Issued { cert: self.pem(), key: self.issuer.key().serialize_pem() }
     }
 
     /// The certificate of the CA, in PEM.
     #[must_use]
     pub fn pem(&self) -> String {
-        self.0.pem()
+        self.pem.clone()
     }
 
     /// Issues a certificate for a new key.
@@ -69,7 +125,7 @@ impl Authority {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = KeyPair::generate().map_err(io::Error::other)?;
-        let cert = params.signed_by(&key, &self.0).map_err(io::Error::other)?;
+        let cert = params.signed_by(&key, &self.issuer).map_err(io::Error::other)?;
         Ok(Issued { cert: cert.pem(), key: key.serialize_pem() })
     }
 }
@@ -94,11 +150,43 @@ impl Issued {
     /// Like [`Self::write`], with the paths of both files.
     #[doc(hidden)]
     pub fn write_to(&self, cert: &Path, key: &Path) -> io::Result<()> {
-        fs::write(cert, &self.cert)?;
-        // An existing file would keep its mode. If it cannot be removed, creating it fails.
-        let _ = fs::remove_file(key);
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(key)?.write_all(self.key.as_bytes())
+        replace(key, &self.key, 0o600)?;
+        replace(cert, &self.cert, 0o644)
     }
+}
+
+/// Replaces a file atomically. The new one has this mode, and never follows a link.
+fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+    let partial = path.with_added_extension("partial");
+    // If the file of an interrupted run cannot be removed, creating it fails.
+    let _ = fs::remove_file(&partial);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(partial, path)
+}
+
+/// The fields of an existing CA that its certificates repeat: its subject, and the id of its key.
+fn params_of_ca(der: &[u8], key: &KeyPair) -> Result<CertificateParams, String> {
+    let (_, ca) = x509_parser::parse_x509_certificate(der).map_err(|error| error.to_string())?;
+    if !ca.is_ca() {
+        return Err("the certificate is not that of a CA".into());
+    }
+    let mut params = CertificateParams::default();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, Certificate::parse(der)?.common_name.unwrap_or_default());
+    for extension in ca.extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+            params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+        }
+    }
+    // Verifiers compare the bytes of the names.
+    let sample = params.self_signed(key).map_err(|error| error.to_string())?;
+    if Certificate::parse(sample.der())?.subject != ca.subject().as_raw() {
+        return Err("the subject is not only a common name in UTF-8; use the tool that made this CA".into());
+    }
+    Ok(params)
 }
 
 fn params_of(subject: Subject<'_>) -> io::Result<CertificateParams> {

@@ -33,7 +33,7 @@ pub(super) struct File {
 }
 
 impl File {
-    fn read(path: &Path) -> Result<Self, TlsError> {
+    pub(super) fn read(path: &Path) -> Result<Self, TlsError> {
         let failed = |error| TlsError::of_file(path, error);
         let file = std::fs::File::open(path).map_err(failed)?;
         let is_regular = file.metadata().map_err(failed)?.is_file();

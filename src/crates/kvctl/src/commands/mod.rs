@@ -7,6 +7,7 @@ pub mod append;
 pub mod archive;
 pub mod auth;
 pub mod backup;
+pub mod cert;
 pub mod cluster;
 pub mod compact;
 pub mod delete;
@@ -82,6 +83,8 @@ pub enum Command {
     User(user::UserCommand),
     #[command(subcommand)]
     Role(role::RoleCommand),
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
     /// etcdctl's names for `kvctl status` and `kvctl health`
     #[command(subcommand, hide = true)]
     Endpoint(EndpointCommand),
@@ -138,7 +141,9 @@ impl Command {
             Self::Auth(args) => auth::run(context, args).await,
             Self::User(args) => user::run(context, args).await,
             Self::Role(args) => role::run(context, args).await,
-            Self::Archive(_) | Self::Endpoint(_) | Self::Version => unreachable!("the caller runs it"),
+            Self::Archive(_) | Self::Cert(_) | Self::Endpoint(_) | Self::Version => {
+                unreachable!("the caller runs it")
+            }
         }
     }
 }
