@@ -145,6 +145,8 @@ const FURTHER: &[Row] = &[
     flag("join", Text("HOST:PORT,..."), "Join a running cluster through one of these members, after `kvctl \
         member add`. Give the address that was added with --initial-advertise-peer-urls, and a name with \
         --name: see tuning/members/add.md"),
+    flag("serve-alone", Switch(""), "Resume a node that has stopped with exit code 22, because another \
+        cluster lists it. Needed for one start: see tuning/recovery/lone-founder.md"),
     flag("recover", Switch("CLUSTER_ID"), "Recover this node under its id, because its data directory is \
         lost for good. The lost directory must never be used again. It is needed for one start. In a \
         restored cluster, pass the cluster's id: see tuning/recovery/lost-node.md"),
