@@ -10,8 +10,9 @@
 //!   one. Only the error of a file system that cannot hold a log is replaced by an explanation.
 //! - A request runs to its end, even if its future was dropped. It keeps its memory and its file until then.
 //!
-//! Nothing here retries, times out or falls back to buffered writes. If a file system refuses `O_DIRECT`,
-//! the error explains it. The one exception is tmpfs, whose files are opened without the flag.
+//! A transfer is repeated only after a [`transient`] error. Nothing here times out or falls back to buffered
+//! writes. If a file system refuses `O_DIRECT`, the error explains it. The one exception is tmpfs, whose
+//! files are opened without the flag.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -33,7 +34,7 @@ use crate::os::map::Mapping;
 use crate::pool::{Pool, blocking};
 use crate::uncancelled::uncancelled;
 use crate::uring::{self, with_ring};
-use crate::{BLOCK_BYTES, File, MapOptions, OpenMode};
+use crate::{BLOCK_BYTES, File, MapOptions, OpenMode, transient};
 
 /// The largest single read request; larger reads are split.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
@@ -70,7 +71,7 @@ impl RingFile {
             return written.await.expect("the ring answers each request");
         }
         let pool = if self.is_durable { Pool::DurableWrites } else { Pool::General };
-        let write = move |bytes: &[u8]| retry_on_intr(|| pwrite(&file, bytes, pos));
+        let write = move |bytes: &[u8]| transient::repeat(|| pwrite(&file, bytes, pos));
         Ok(uncancelled(lend(pool.threads(), buf, write)).await??)
     }
 
@@ -85,7 +86,7 @@ impl RingFile {
         }
         let read = move || {
             let mut blocks = span.buffer();
-            let length = retry_on_intr(|| pread(&file, blocks.as_bytes_mut(), span.start))?;
+            let length = transient::repeat(|| pread(&file, blocks.as_bytes_mut(), span.start))?;
             bytes.extend_from_slice(span.part_of(&blocks.as_bytes()[..length]));
             Ok(bytes)
         };

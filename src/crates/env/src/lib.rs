@@ -10,7 +10,8 @@
 //! - `write_at` writes the whole buffer or fails; a short write is an error.
 //! - `sync` covers the writes that had completed when it was called, no later ones.
 //! - A file opened [`OpenMode::is_durable`] is durable, data and length, when its `write_at` returns.
-//! - Nothing here retries: the caller decides.
+//! - Only a request that the kernel has interrupted or turned away is repeated here, never one that the
+//!   device has failed.
 //! - A write whose future is dropped may or may not happen, so it never goes into a select or a timeout.
 //! - The clock also counts the time in which the host is suspended. To a node that is the same as a process
 //!   that was stopped: the time jumps, and all sleeps that are overdue end.
@@ -42,6 +43,7 @@ mod pool;
 mod busy_poll;
 mod sleeps;
 mod timers;
+mod transient;
 mod uncancelled;
 mod watched;
 pub mod socket;

@@ -4,7 +4,9 @@
 //! - The ring owns the buffer and the descriptor of a request until its last completion. A dropped ring leaks
 //!   those of the reads and writes that do not end in time.
 //! - No two requests have the same number, so a late cancellation hits no other request.
-//! - Only polls are cancelled.
+//! - Only polls are cancelled. The owner of a failed poll starts another one.
+//! - A transfer is submitted again only after a [`transient`] error, and only after its completion. No
+//!   requests are linked, so `ECANCELED` never stands for the failure of another one.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,8 +20,10 @@ use std::time::Duration;
 use glommio::io::DmaBuffer;
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types::Fd};
 use rustix::event::PollFlags;
+use rustix::io::Errno;
 
 use crate::signal::{self, AnswerReceiver};
+use crate::transient;
 
 /// The requests of one system call. This queue locks 16 KiB of memory.
 const SUBMISSIONS_MAX: u32 = 256;
@@ -58,8 +62,29 @@ pub(crate) struct PollId(u64);
 
 enum Request {
     Poll(Rc<dyn Polled>),
-    /// A read or a write. The function owns its file and its buffer, and receives its result.
-    Transfer(Box<dyn FnOnce(io::Result<usize>)>),
+    Transfer(Transfer),
+}
+
+/// A read or a write.
+struct Transfer {
+    entry: squeue::Entry,
+    attempts: u32,
+    /// Owns the file and the buffer, and receives the result.
+    complete: Box<dyn FnOnce(io::Result<usize>)>,
+}
+
+impl Transfer {
+    /// The entry of the next attempt, if the last one needs one.
+    fn retry(&mut self, result: i32) -> Option<squeue::Entry> {
+        let error = (result < 0).then(|| Errno::from_raw_os_error(-result))?;
+        if !transient::is_transient(error) || self.attempts == transient::ATTEMPTS_MAX {
+            return None;
+        }
+        self.attempts += 1;
+        // A worker of the kernel waits for room in the device's queue. Without one, `EAGAIN` would recur.
+        let flags = if error == Errno::AGAIN { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
+        Some(self.entry.clone().flags(flags))
+    }
 }
 
 /// An io_uring instance of one thread.
@@ -135,7 +160,8 @@ impl Ring {
             drop(file);
             sender.send(result.map(finish));
         };
-        self.queue(entry, Request::Transfer(Box::new(complete)));
+        let transfer = Transfer { entry: entry.clone(), attempts: 1, complete: Box::new(complete) };
+        self.queue(entry, Request::Transfer(transfer));
         self.pending_transfers += 1;
         self.has_new_transfer = true;
         receiver
@@ -191,12 +217,22 @@ impl Ring {
 
     fn deliver_completions(&mut self) {
         for completion in self.ring.completion() {
-            let Entry::Occupied(pending) = self.requests.entry(completion.user_data()) else { continue };
+            let Entry::Occupied(mut pending) = self.requests.entry(completion.user_data()) else { continue };
             let (result, is_last) = (completion.result(), !cqueue::more(completion.flags()));
-            if let Request::Poll(polled) = pending.get() {
-                polled.notify(PollFlags::from_bits_retain(result.try_into().unwrap_or_default()), is_last);
+            match pending.get_mut() {
+                Request::Poll(polled) => {
+                    let events = PollFlags::from_bits_retain(result.try_into().unwrap_or_default());
+                    polled.notify(events, is_last);
+                }
+                Request::Transfer(transfer) => {
+                    if let Some(entry) = transfer.retry(result) {
+                        self.queued.push_back(entry.user_data(completion.user_data()));
+                        self.has_new_transfer = true;
+                        continue;
+                    }
+                }
             }
-            if is_last && let Request::Transfer(complete) = pending.remove() {
+            if is_last && let Request::Transfer(Transfer { complete, .. }) = pending.remove() {
                 self.pending_transfers -= 1;
                 complete(usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)));
             }
@@ -228,4 +264,89 @@ fn descriptor(file: &dyn AsFd) -> Fd {
 /// A longer buffer results in a short transfer.
 fn length(buffer: &DmaBuffer) -> u32 {
     u32::try_from(buffer.len()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+
+    use futures_lite::future::block_on;
+
+    use super::*;
+    use crate::backend::Backend;
+    use crate::testing::backends;
+
+    fn new_ring() -> Option<Ring> {
+        backends().contains(&Backend::IoUring).then(|| Ring::new(false).expect("the host allows it"))
+    }
+
+    fn finish<T>(ring: &mut Ring, outcome: Outcome<T>) -> io::Result<T> {
+        while ring.pending_transfers > 0 {
+            ring.enter(true)?;
+        }
+        block_on(outcome).expect("the ring answers each request")
+    }
+
+    fn block() -> DmaBuffer {
+        glommio::allocate_dma_buffer_global(crate::BLOCK_BYTES)
+    }
+
+    /// Lets the kernel end the only request with `ECANCELED`, while it waits for a pipe.
+    fn cancel(ring: &mut Ring) -> io::Result<()> {
+        ring.enter(false)?;
+        ring.cancel(PollId(ring.last_number));
+        ring.enter(true)
+    }
+
+    #[test]
+    fn a_cancelled_read_or_write_is_submitted_again() -> io::Result<()> {
+        let Some(mut ring) = new_ring() else { return Ok(()) };
+        let (reader, mut writer) = io::pipe()?;
+        let read = ring.read(Arc::new(reader), 0, block());
+        cancel(&mut ring)?;
+        writer.write_all(b"x")?;
+        assert_eq!(finish(&mut ring, read)?.as_bytes(), b"x");
+
+        let (mut reader, mut writer) = io::pipe()?;
+        rustix::io::ioctl_fionbio(&writer, true)?;
+        let mut filled = 0;
+        while let Ok(written) = writer.write(&[0; crate::BLOCK_BYTES]) {
+            filled += written;
+        }
+        rustix::io::ioctl_fionbio(&writer, false)?;
+        let mut buffer = block();
+        buffer.as_bytes_mut().fill(7);
+        let write = ring.write(Arc::new(writer), 0, Rc::new(buffer));
+        cancel(&mut ring)?;
+        reader.read_exact(&mut vec![0; filled])?;
+        assert_eq!(finish(&mut ring, write)?, crate::BLOCK_BYTES);
+        let mut written = Vec::new();
+        reader.read_to_end(&mut written)?;
+        assert_eq!(written, [7; crate::BLOCK_BYTES]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_transfer_that_the_kernel_always_turns_away_fails() -> io::Result<()> {
+        let Some(mut ring) = new_ring() else { return Ok(()) };
+        let (event, mut buffer) = (rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?, block());
+        let read = opcode::Read::new(descriptor(&event), buffer.as_mut_ptr(), 8).rw_flags(libc::RWF_NOWAIT);
+        let read = ring.queue_transfer(read.build(), Arc::new(event), move |_| drop(buffer));
+        assert_eq!(finish(&mut ring, read).map_err(|error| error.raw_os_error()), Err(Some(libc::EAGAIN)));
+        Ok(())
+    }
+
+    #[test]
+    fn only_transient_errors_get_further_attempts() {
+        let attempts = |result| {
+            let mut transfer =
+                Transfer { entry: opcode::Nop::new().build(), attempts: 1, complete: Box::new(drop) };
+            1 + (0..1000).take_while(|_| transfer.retry(result).is_some()).count() as u32
+        };
+        assert_eq!(
+            [-libc::EAGAIN, -libc::EINTR, -libc::ECANCELED].map(attempts),
+            [transient::ATTEMPTS_MAX; 3]
+        );
+        assert_eq!([-libc::EIO, -libc::ENOSPC, -libc::ETIMEDOUT, 0, 512].map(attempts), [1; 5]);
+    }
 }
