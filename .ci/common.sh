@@ -8,6 +8,8 @@ mkdir -p "$tools/bin"
 export PATH=$tools/bin:$PATH:/usr/sbin:/sbin
 # A test that this machine cannot run fails; see tests/nodes/processes/skip.rs.
 export FAIL_ON_SKIP=${FAIL_ON_SKIP:-1}
+# The lone nodes of tests replace no lost member.
+export DISTRIBKV_FOUNDING_WAIT_MS=0
 export RUSTC_WRAPPER=${RUSTC_WRAPPER-$PWD/.ci/rustc}
 # The test programs that a plain `cargo test` leaves out.
 # shellcheck disable=SC2034 # The scripts use it.

@@ -65,6 +65,10 @@ impl IncomingLinks {
 
     async fn serve(self: Rc<Self>, mut stream: TcpIo) {
         let Self { node: NodeCore { mesh, .. }, links, monitor } = &*self;
+        if stream.is_of_outsider() {
+            let end = link::hear_outsider(links, stream).await;
+            return tracing::debug!(target: "distribkv::host::server", ?end, "closed a link of no member");
+        }
         let (incoming, traffic) = (mesh.incoming(), LinkTraffic::default());
         let (accepted, source) = (Cell::new(stream.take_accepted()), Cell::new(None));
         let stream = Metered::new(links.env.clone(), stream, Rc::clone(&traffic));

@@ -68,7 +68,8 @@ impl Contacts {
                 Ok(invitation) => answers.push(invitation),
                 Err(error) if is_closed(&error) => {
                     errors.push(format!(
-                        "{address} closed the connection: it is no port for peers, or is older than 0.3.0"
+                        "{address} closed the connection: it is no port for peers, is older than 0.3.0, or \
+                         lists no member on this host yet (`kvctl member add`)"
                     ));
                 }
                 Err(error) => errors.push(format!("no answer from {address}: {error}")),

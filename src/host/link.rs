@@ -47,9 +47,9 @@ use crate::host::frame;
 use crate::host::handshake::{self, Answer, Opening, invalid};
 use crate::host::sources::Sources;
 
-/// The first and the longest delay before a reconnect.
+/// The first and the longest delay before a reconnect. A [lone founder](super::lone) waits for longer.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The most incoming connections of one core in the handshake. Further ones are closed, and the peer retries.
 pub const HANDSHAKES_MAX: usize = 256;
@@ -144,6 +144,8 @@ pub struct Links<E: Env> {
     pub(super) invite: Option<Rc<dyn Fn() -> Invitation>>,
     /// Receives the address of a node that has moved.
     pub(super) on_move: Rc<dyn Fn(Hello, String)>,
+    /// Receives each greeting first, and returns whether the node goes on.
+    pub(super) on_greeting: Rc<dyn Fn(&Greeting) -> bool>,
     /// Where the links of the other nodes come from.
     pub(super) sources: Sources,
     /// The number of incoming connections in the handshake.
@@ -162,6 +164,7 @@ impl<E: Env> Links<E> {
             on_report: Rc::new(drop),
             invite: None,
             on_move: Rc::new(|_, _| ()),
+            on_greeting: Rc::new(|_| true),
             sources: Sources::default(),
             handshakes: Rc::default(),
         }
@@ -429,6 +432,21 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     ended
 }
 
+/// Reads the greeting of a node whose certificate names the host of no member. It gets no answer.
+pub(super) async fn hear_outsider<E: Env>(
+    links: &Links<E>,
+    mut stream: impl AsyncRead + Unpin,
+) -> io::Result<()> {
+    let _handshake = links.begin_handshake().ok_or_else(busy)?;
+    let opening = Opening::receive(&mut stream);
+    if let Opening::Link(_, Some(greeting)) =
+        in_time(links, links.handshake_timeout(), "the handshake", opening).await?
+    {
+        (links.on_greeting)(&greeting);
+    }
+    Ok(())
+}
+
 /// Reads the hello and answers it with the verdict of admission. `None`: the peer wanted no link.
 async fn receive_hello<E: Env>(
     links: &Links<E>,
@@ -436,6 +454,7 @@ async fn receive_hello<E: Env>(
     judge: impl AsyncFn(Hello) -> Option<Verdict>,
 ) -> Result<Option<(Hello, Option<Introduction>, Verdict)>, LinkEnd> {
     let (hello, greeting) = match Opening::receive(stream).await? {
+        Opening::Link(_, Some(greeting)) if !(links.on_greeting)(&greeting) => return Ok(None),
         Opening::Link(hello, greeting) => (hello, greeting),
         Opening::Invitation => {
             if let Some(invite) = &links.invite {

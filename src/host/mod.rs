@@ -11,6 +11,7 @@
 //!   `handshake` has its first bytes, `outgoing` keeps one to each member, and `incoming` serves theirs.
 //!   `moves` and `sources` find a member at a new address.
 //! - `join` asks other nodes for their members. `instance` creates or learns the instance of the cluster.
+//! - `lone` stops a founder of a cluster of one that has taken the place of a member.
 //! - [`mesh`] connects the cores of a node.
 //! - [`peers`] tracks the links to the other nodes on core 0, and decides which changes are logged.
 //! - [`open`] opens the data directory: the identity and the lanes. [`node`] starts, drains and stops a core.
@@ -39,6 +40,8 @@ mod instance;
 #[doc(hidden)]
 pub mod join;
 pub mod link;
+#[doc(hidden)]
+pub mod lone;
 pub mod mesh;
 pub mod monitor;
 pub mod node;

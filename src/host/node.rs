@@ -86,7 +86,7 @@ impl<E: Env> NodeCore<E> {
         let started = Self { env: env.clone(), core, identity, runner, mesh, admission };
         let report = Rc::new(report);
         started.report_catch_up(Rc::clone(&report));
-        started.grant_votes();
+        started.grant_votes(Arc::clone(config));
         if core == CoreId(0) {
             env.spawn(started.clone().adopt_members(Arc::clone(config)));
         }
@@ -142,7 +142,7 @@ impl<E: Env> NodeCore<E> {
     }
 
     /// Core 0: informs admission when all lanes are open, and all cores when admission lets the node vote.
-    fn grant_votes(&self) {
+    fn grant_votes(&self, config: Arc<NodeConfig>) {
         let Some(AdmissionService { admission, .. }) = &self.admission else { return };
         let (mesh, entitled) = (self.mesh.clone(), admission.entitled());
         self.env.spawn(async move {
@@ -154,6 +154,7 @@ impl<E: Env> NodeCore<E> {
             while mesh.cores_catching_up() > 0 {
                 env.sleep(CHECK_INTERVAL).await;
             }
+            config.lone.wait(&env).await;
             admission.lanes_are_open();
         });
     }
@@ -182,6 +183,7 @@ impl<E: Env> NodeCore<E> {
             };
             if let Some(catalog) = or(async { Some(self.runner.offered_members().await) }, due).await {
                 config.is_removed.fetch_or(catalog.has_removed(self.identity.node), Ordering::Relaxed);
+                config.lone.follow(&catalog);
                 let Some(closes) = admission.adopt(Arc::clone(&catalog)).await else { continue };
                 log_members(&before, &catalog);
                 self.mesh.set_members(&catalog, closes);

@@ -43,6 +43,7 @@ use distribkv_shard::{
 use distribkv_state::kv;
 
 use crate::host::exit::{Exit, code};
+use crate::host::lone::LoneFounder;
 use crate::host::startup_report::StartupReport;
 
 /// The most bytes of appends that are queued for a lane's writer. Raft's own limits stop a leader far
@@ -92,6 +93,7 @@ pub struct NodeConfig {
     pub(super) starts: RecordedStarts,
     /// Set as soon as the node learns of its removal, before it stores that.
     pub(super) is_removed: AtomicBool,
+    pub(super) lone: LoneFounder,
 }
 
 impl NodeConfig {
@@ -119,6 +121,7 @@ impl NodeConfig {
             members: OnceLock::default(),
             starts: RecordedStarts::default(),
             is_removed: AtomicBool::default(),
+            lone: LoneFounder::default(),
         }
     }
 
@@ -190,6 +193,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         retry_while_disk_full(env, async || Ok(store.instance().create().await?)).await.map_err(failed)?;
     }
     let identity = store.identity().clone();
+    node.lone.open(&identity, node.members.get());
     node.starts.instance().open(identity.directory, store.instance().get());
     Ok((store, identity))
 }

@@ -148,7 +148,9 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
         reasons.push(format!("{behind} of {} cores are replaying their logs", mesh.cores()));
     }
     let (noted, needed) = service.admission.noted();
-    if !service.admission.is_entitled() {
+    if !service.admission.is_entitled() && needed == 0 {
+        reasons.push("before it founds a cluster, it waits for members of an existing one".to_owned());
+    } else if !service.admission.is_entitled() {
         reasons.push(format!(
             "its new data directory is known to {noted} of the {needed} other nodes that must record it \
              before it may vote"

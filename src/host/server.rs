@@ -42,6 +42,7 @@ use crate::host::exit::{Exit, code};
 use crate::host::incoming::IncomingLinks;
 use crate::host::join::Contacts;
 use crate::host::link::Links;
+use crate::host::lone::LoneFounder;
 use crate::host::mesh::{MeshEnds, mesh};
 use crate::host::monitor::Monitor;
 use crate::host::moves::{self, Moves};
@@ -152,7 +153,7 @@ pub fn run(
 /// Like [`run`], with several ports.
 #[doc(hidden)]
 pub fn run_on(
-    node: NodeConfig,
+    mut node: NodeConfig,
     options: ServerOptions,
     placements: Vec<CorePlacement>,
     Network { listeners: ports, members, own, contacts }: Network,
@@ -164,6 +165,7 @@ pub fn run_on(
             all.extend(of_core.into_iter().map(|listener| (port, listener)));
         }
     }
+    node.lone = LoneFounder::new(node.settings.data_dir(), &own.address, options.tls.clone())?;
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
@@ -484,6 +486,14 @@ impl ServingCore {
         links.invite = Some(invite.clone());
         let (moves, own) = (self.shared.moves.clone(), self.node.identity.node);
         links.on_move = Rc::new(move |hello, address| moves.record(&hello, address, own, &invite()));
+        let (shared, env, node) = (Arc::clone(&self.shared), self.env.clone(), self.node.clone());
+        links.on_greeting = Rc::new(move |greeting| {
+            if let Some(members) = shared.node.lone.greeted(&node.identity, greeting) {
+                let shared = Arc::clone(&shared);
+                env.spawn(blocking(move || shared.fail(&shared.node.lone.stop(&members))));
+            }
+            !shared.node.lone.is_stopped()
+        });
         links
     }
 

@@ -161,6 +161,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     unknown_files(&names, "", &mut report, |name| {
         ["LOCK", CLUSTER_FILE, MEMBER_DIR, "snap", "wal", "fixtures", "restore-original", "forced"]
             .contains(&name)
+            || ["stopped", "resumed"].contains(&name)
             || lane_of(name).is_some()
             || TwoCopyKind::Identity.names().contains(&name)
             || TwoCopyKind::Starts.names().contains(&name)

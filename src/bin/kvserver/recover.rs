@@ -1,7 +1,7 @@
 //! The flag `--recover`, messages about a lost data directory, and the command that recovers its node.
 
 use distribkv::host::exit::Exit;
-use distribkv::host::exit::code::{DAMAGED, LOST_STATE};
+use distribkv::host::exit::code::{DAMAGED, LISTED_ELSEWHERE, LOST_STATE};
 use distribkv::host::start::settings::Sources;
 use distribkv_base::ids::ClusterId;
 use distribkv_base::input::text::shell_word;
@@ -42,7 +42,7 @@ pub fn exit_text(exit: &Exit) -> String {
 /// Adds the remedy to the exit of a node whose data directory is lost or damaged.
 pub fn with_remedy(exit: Exit) -> Exit {
     let remedy = match (exit.code(), procedure()) {
-        (LOST_STATE | DAMAGED, Some(procedure)) => procedure,
+        (LOST_STATE | DAMAGED | LISTED_ELSEWHERE, Some(procedure)) => procedure,
         (LOST_STATE, None) => {
             let args = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
             format!("If the directory is lost for good, recover this node with: {}", command(args))

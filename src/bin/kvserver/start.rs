@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::join::Contacts;
+use distribkv::host::lone;
 use distribkv::host::open::{NodeConfig, create_joined};
 use distribkv::host::readiness::Announcement;
 use distribkv::host::start::answers::{Answers, Step};
@@ -86,6 +87,9 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                 }
                 if given.is_forced != directory.is_forced {
                     replacement::set_forced(&store, given.is_forced).map_err(failure(&store))?;
+                }
+                if directory.node().is_some_and(|node| node.stopped_by.is_some()) {
+                    lone::resume(&store).map_err(failure(&store))?;
                 }
                 log(&setup.warnings);
                 let lanes = directory.node().map_or(0, |it| it.identity.lanes);

@@ -15,3 +15,4 @@ pub const LOG_WRITE: i32 = 18;
 pub const WRONG_CLUSTER: i32 = 19;
 pub const LOST_STATE: i32 = 20;
 pub const UNFIT: i32 = 21;
+pub const LISTED_ELSEWHERE: i32 = 22;

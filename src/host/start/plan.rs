@@ -7,6 +7,7 @@
 //! | empty | `--join`, or the state `existing` | ask, then join, wait or refuse |
 //! | a node | its own | open |
 //! | a node | another address | ask, then open, wait or refuse |
+//! | a stopped [lone founder](lone) | any but `--serve-alone` | refuse |
 //! | a node that was never admitted | it joins as another member | discard |
 //! | a node | `--force-new-cluster`, unlike its last start | restore it as a cluster of one |
 //! | restored by etcdutl | any but `--peers` | restore |
@@ -28,6 +29,7 @@ use super::setup::{Origin, PEER_ADDRESS_DEFAULT, Setup};
 use super::stored::{Refusal, Stored};
 use super::{founding, join};
 use crate::host::exit::{Exit, code};
+use crate::host::lone;
 use crate::host::open::{fresh_identity, is_older_id};
 
 /// The next step of a start, and the node as far as it is known by then.
@@ -186,6 +188,9 @@ fn open(given: &Setup, directory: &Directory, answers: &Answers, setup: &mut Set
     let Some(node) = directory.node() else { return create(setup, answers) };
     if let Some(refusal) = &node.lost_catalog {
         return Ok(Step::Refuse(refusal.clone()));
+    }
+    if let Some(members) = node.stopped_by.as_ref().filter(|_| !given.serves_alone) {
+        return Ok(lone::exit(&directory.store, &setup.own.address, members).into());
     }
     let id = node.identity.node;
     match node.catalog.as_ref().map(|catalog| catalog.member(id)) {

@@ -10,7 +10,7 @@ use distribkv_log::LostDirectory;
 use super::url::{Place, Url};
 
 /// The address of a node without any settings.
-pub(super) const ADDRESS_DEFAULT: &str = "localhost:10001";
+pub(in crate::host) const ADDRESS_DEFAULT: &str = "localhost:10001";
 /// The defaults of etcd.
 pub(super) const NAME_DEFAULT: &str = "default";
 pub(super) const PEER_ADDRESS_DEFAULT: &str = "localhost:2380";
@@ -41,6 +41,8 @@ pub struct Setup {
     pub has_member_dir: bool,
     /// `--force-new-cluster`.
     pub is_forced: bool,
+    /// `--serve-alone`.
+    pub serves_alone: bool,
     pub listeners: Vec<(Place, Port)>,
     /// In the order of the ids.
     pub members: Vec<Option<Member>>,

@@ -13,9 +13,13 @@ use distribkv_log::{Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
 
 use super::setup::ADDRESS_DEFAULT;
 use crate::host::exit::{Exit, code};
+use crate::host::lone;
 use crate::inspect::Files;
 use crate::inspect::founding::{self, Founding};
 use crate::inspect::two_copy_file::{CopyFound, FileCopies};
+
+/// Enough for the addresses of all members.
+const STOPPED_BYTES_MAX: usize = 8 << 10;
 
 /// An [`Exit`] that can be copied, and sent to another thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +62,8 @@ pub struct Stored {
     pub lost_catalog: Option<Refusal>,
     /// Set if a peer has refused the directory as an old copy.
     pub superseded: Option<Superseded>,
+    /// Set for a stopped [`lone`] founder: the members that list it, as far as they can be read.
+    pub stopped_by: Option<String>,
     /// Whether it holds no data: it never could vote or acknowledge, and was not restored.
     pub is_unused: bool,
 }
@@ -89,7 +95,11 @@ impl Stored {
         let catalog = identity.has_members().then(|| catalog_of(store, &read(TwoCopyKind::Members)));
         let lost_catalog = catalog.clone().and_then(Result::err);
         let catalog = catalog.and_then(Result::ok);
-        Ok(Some(Self { identity, founding, catalog, lost_catalog, superseded, is_unused }))
+        let is_stopped =
+            names.iter().any(|name| name == lone::STOPPED) && lone::may_stop(&identity, catalog.as_ref());
+        let members = || files.read(lone::STOPPED, 0, STOPPED_BYTES_MAX).unwrap_or_default();
+        let stopped_by = is_stopped.then(|| String::from_utf8(members()).unwrap_or_default());
+        Ok(Some(Self { identity, founding, catalog, lost_catalog, superseded, stopped_by, is_unused }))
     }
 
     /// The cluster and the id of a founder.

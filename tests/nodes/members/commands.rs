@@ -168,9 +168,7 @@ async fn lost_directories_are_recovered_after_a_change() {
         cluster.wipe(id);
         cluster.start(id);
         if id == 1 {
-            // The only founder creates a cluster of its own, and takes no list of members from a link.
-            cluster.node(id).process().wait_for_line("serves a cluster of its own").await;
-            assert_eq!(cluster.kvctl_at(id, "get key").await.code, Some(1));
+            cluster.exit_of(id).await.assert_error(22, &["--recover --join"]);
             cluster.wipe(id);
         } else {
             cluster.exit_of(id).await.assert_error(20, &["--recover"]);

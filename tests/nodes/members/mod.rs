@@ -8,6 +8,7 @@ mod first_starts;
 mod health;
 mod journey;
 pub mod keyspace_load;
+mod lone_founder;
 mod mistakes;
 mod stale_names;
 mod strays;

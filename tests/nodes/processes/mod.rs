@@ -58,6 +58,8 @@ pub mod tools;
 
 pub const KVSERVER: &str = env!("CARGO_BIN_EXE_kvserver");
 pub const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+/// The variable with the wait of a lone founder, which is 0 unless a test sets it.
+pub const FOUNDING_WAIT: &str = "DISTRIBKV_FOUNDING_WAIT_MS";
 /// The number of shards of every cluster.
 pub const SHARDS: u32 = 8;
 /// The election timeout of [`Cluster::quick`].
@@ -158,6 +160,9 @@ pub fn send_signal(process: u32, name: &str) {
 impl Process {
     /// Starts a command and collects its output.
     pub fn start(mut command: Command) -> Self {
+        if command.get_envs().all(|(name, _)| name != FOUNDING_WAIT) {
+            command.env(FOUNDING_WAIT, "0");
+        }
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.expect("the program was built with the test");
         let lines = Arc::new(Mutex::new(Vec::new()));

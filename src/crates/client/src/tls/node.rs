@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use rustls::pki_types::{ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -182,7 +182,7 @@ impl NodeTls {
         if options.peers != Files::default() {
             let explainer = Arc::new(Explainer::new("peer", options.peers.clone()));
             let names = options.addresses.iter().map(|it| server_name(it)).collect::<Result<_, _>>()?;
-            tls.hosts = Arc::new(RwLock::new(Hosts { names, may_be_outdated: false }));
+            tls.hosts = Arc::new(RwLock::new(Hosts { names, ..Hosts::default() }));
             let PeerPolicy { allowed_common_names, allowed_hosts, .. } = &*tls.peer_policy;
             let more = NodeFiles { crl: rules.peer_crl.clone(), client: rules.peer_client.clone() };
             let peers = PeerRules {
@@ -210,6 +210,12 @@ impl NodeTls {
     #[doc(hidden)]
     pub fn set_addresses_outdated(&self, may_be_outdated: bool) {
         self.hosts.write().unwrap_or_else(PoisonError::into_inner).may_be_outdated = may_be_outdated;
+    }
+
+    /// Sets whether a node's certificate for any host completes a handshake: see [`Session::is_of_outsider`].
+    #[doc(hidden)]
+    pub fn set_accepts_any_host(&self, accepts_any: bool) {
+        self.hosts.write().unwrap_or_else(PoisonError::into_inner).accepts_any = accepts_any;
     }
 
     /// Whether clients must use TLS.
@@ -298,6 +304,10 @@ impl NodeTls {
         handshake.explainer = Arc::clone(&side.explainer);
         let mut session = handshake.accept(hello, Arc::clone(&side.configs.current().incoming)).await?;
         session.offers_http1 = offers_http1;
+        if is_peer && let Some(verifier) = &side.configs.current().verifier {
+            let chain = session.connection.peer_certificates().filter(|chain| !chain.is_empty());
+            session.is_of_outsider = chain.is_none_or(|chain| verifier.is_outsider(presented_chain(chain)));
+        }
         let remote = if is_peer { Remote::Peer } else { self.client_of(&session) };
         Ok((session, remote))
     }
@@ -431,6 +441,10 @@ impl PeerRules {
 }
 
 fn presented(own: &KeyPair) -> Presented<'_> {
-    let (chain, now) = (&own.certified.cert, UnixTime::since_unix_epoch(Duration::from_secs(now())));
+    presented_chain(&own.certified.cert)
+}
+
+fn presented_chain<'a>(chain: &'a [CertificateDer<'static>]) -> Presented<'a> {
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(now()));
     Presented { leaf: &chain[0], intermediates: &chain[1..], now }
 }

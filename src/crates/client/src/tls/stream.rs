@@ -46,6 +46,7 @@ pub struct Session {
     /// The bytes of `output` that are in the socket.
     written: usize,
     pub(super) offers_http1: bool,
+    pub(super) is_of_outsider: bool,
 }
 
 impl Session {
@@ -53,7 +54,16 @@ impl Session {
     pub(super) fn new(connection: Box<Connection>, mut input: Vec<u8>, explainer: Arc<Explainer>) -> Self {
         let unread = 0..input.len();
         input.shrink_to_fit();
-        Self { connection, explainer, input, unread, output: Vec::new(), written: 0, offers_http1: false }
+        Self {
+            connection,
+            explainer,
+            input,
+            unread,
+            output: Vec::new(),
+            written: 0,
+            offers_http1: false,
+            is_of_outsider: false,
+        }
     }
 
     /// Whether the client of an accepted connection has offered HTTP/1.1.
@@ -61,6 +71,13 @@ impl Session {
     #[must_use]
     pub fn offers_http1(&self) -> bool {
         self.offers_http1
+    }
+
+    /// Whether an accepted peer has the certificate of a node, but not that of a member.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_outsider(&self) -> bool {
+        self.is_of_outsider
     }
 
     /// The server name that the client of an accepted connection has sent, in lowercase.

@@ -9,6 +9,9 @@
 //!
 //! A node that reaches no leader may have missed new members. If it has a list of allowed names, that alone
 //! decides meanwhile.
+//!
+//! A lone founder may have lost a cluster whose hosts it does not know. It accepts a node's certificate for
+//! any host, and marks the session as that of an *outsider*, which gets no link.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -29,6 +32,7 @@ use super::trust::{Presented, Purpose, Trust};
 pub(super) struct Hosts {
     pub(super) names: Vec<ServerName<'static>>,
     pub(super) may_be_outdated: bool,
+    pub(super) accepts_any: bool,
 }
 
 pub(super) type NodeHosts = Arc<RwLock<Hosts>>;
@@ -110,10 +114,21 @@ impl Verifier {
 
     fn check_client(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
         self.check_chain(presented, Purpose::Client)?;
-        if self.members.as_ref().is_some_and(|members| !self.is_node(presented, members)) {
+        if self.is_outsider(presented) && !self.hears_outsider(presented) {
             return Err(CertificateError::ApplicationVerificationFailure);
         }
         self.check_lists(presented)
+    }
+
+    /// Whether a peer's certificate is not that of a member.
+    pub(super) fn is_outsider(&self, presented: Presented<'_>) -> bool {
+        !self.accepts_all && self.members.as_ref().is_some_and(|members| !self.is_node(presented, members))
+    }
+
+    fn hears_outsider(&self, presented: Presented<'_>) -> bool {
+        let accepts_any =
+            |hosts: &NodeHosts| hosts.read().unwrap_or_else(PoisonError::into_inner).accepts_any;
+        self.members.as_ref().is_some_and(accepts_any) && self.check_chain(presented, Purpose::Server).is_ok()
     }
 
     fn is_node(&self, presented: Presented<'_>, members: &NodeHosts) -> bool {

@@ -27,6 +27,7 @@ pub struct TcpIo {
     /// Bytes that [`Self::peek`] has taken from the stream and no read has taken yet.
     peeked: Vec<u8>,
     offers_http1: bool,
+    is_of_outsider: bool,
     accepted: Option<Accepted>,
 }
 
@@ -60,7 +61,13 @@ impl TcpIo {
     /// Wraps a connection: a `TcpStream` of the standard library or of glommio.
     #[must_use]
     pub fn new(stream: impl Into<Socket>) -> Self {
-        Self { stream: Stream::plain(stream.into()), peeked: Vec::new(), offers_http1: false, accepted: None }
+        Self {
+            stream: Stream::plain(stream.into()),
+            peeked: Vec::new(),
+            offers_http1: false,
+            is_of_outsider: false,
+            accepted: None,
+        }
     }
 
     pub(super) fn accepted(stream: Socket, accepted: Accepted) -> Self {
@@ -92,7 +99,15 @@ impl TcpIo {
     pub fn encrypt(&mut self, session: Session) {
         assert!(self.peeked.is_empty(), "{} bytes from before the handshake are unread", self.peeked.len());
         self.offers_http1 = session.offers_http1();
+        self.is_of_outsider = session.is_of_outsider();
         self.stream.encrypt(session);
+    }
+
+    /// See [`Session::is_of_outsider`]. Such a connection must not become a link.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_outsider(&self) -> bool {
+        self.is_of_outsider
     }
 
     /// Whether the client has offered HTTP/1.1 in its TLS handshake. gRPC libraries do not.
