@@ -21,7 +21,8 @@ anchorResources:
   requests: {cpu: 1m}
   limits: {cpu: 100m, memory: 64Mi}
 # A pod with an empty volume founds a cluster (new) or joins one (existing).
-# The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
+# The default is new in `helm install` and `helm template`, and existing in `helm upgrade` and on kept volumes.
+# Once a release has had the state existing, its pods only join.
 initialClusterState: ""
 
 # balanced, low-latency, throughput, dev or lease-reads. A rolling update cannot switch to or from lease-reads.
@@ -50,16 +51,30 @@ persistence:
   # Empty selects the default class.
   storageClassName: ""
 
+# Serves clients without credentials. Without certificates, the links are open too. See protect.md.
+insecure: false
+# A Secret with the key `password`. Turns access control on, and creates the user root with that password.
+rootPasswordSecretName: ""
+
+# See tls.md.
 tls:
-  # A Secret with tls.crt, tls.key and ca.crt. Turns TLS on for clients and peers.
+  # Whether the chart creates the certificates. Unless it is set, the chart does so in a new release without
+  # secretName or insecure, and keeps doing so.
+  generate: null
+  # User names, such as [shop]. Each gets a client certificate in the Secret FULLNAME-client-USER.
+  clients: []
+  # Your own Secret with tls.crt, tls.key and ca.crt, for clients and peers.
   secretName: ""
   # A separate Secret with the same keys for peers.
   peerSecretName: ""
-  # Clients need a certificate of ca.crt. Its common name is their user name.
+  # Clients need a certificate of ca.crt. Its common name is their user name. With false, they need a login.
   clientCertAuth: true
+  # Accepts plain text beside TLS, while an open release gets its certificates. It needs insecure.
+  optional: false
   certManager:
     # Lets cert-manager create the Secret secretName, for example {name: my-ca, kind: ClusterIssuer}.
     issuerRef: {}
+    # These two apply to generated certificates too.
     clusterDomain: cluster.local
     extraDnsNames: []
 
@@ -103,11 +118,14 @@ serviceMonitor:
   enabled: false
   # Scrapes /metrics/keyspaces even if these values declare no keyspace.
   keyspaces: false
+  # The credentials for that path: ca.crt, tls.crt and tls.key. With tls.clientCertAuth=false: ca.crt, and an operator's
+  # username and password. The default is FULLNAME-client-metrics, from the chart or from cert-manager.
+  secretName: ""
   interval: 15s
   labels: {}
 
-# A pod that saves the whole cluster continuously: see archive.md. It shares the members' image, TLS Secret,
-# podSecurityContext, nodeSelector, tolerations and priorityClassName.
+# A pod that saves the whole cluster continuously: see archive.md. It shares the members' image, the certificate of
+# their kvctl, podSecurityContext, nodeSelector, tolerations and priorityClassName.
 archive:
   # Turns it on: s3://BUCKET/PREFIX, or /archive/NAME with claimName. Each release needs its own.
   url: ""
@@ -150,6 +168,7 @@ restore:
   expectClusterId: ""
   elapsed: ""
   redistribute: false
+  allowPublic: false
   # The number of pods that get each native shard: 3 or 5, spread over `zones`. With 0, every pod gets all shards.
   replicas: 0
   # What the restored cluster does not get: keyspaces by name, and the native keys.

@@ -1,15 +1,20 @@
-# Three members with etcd's flags. Clients connect to distribkv-N.distribkv.NAMESPACE.svc:2379.
+# Three members with etcd's flags. Clients connect to https://distribkv-N.distribkv.NAMESPACE.svc:2379.
 #
 #   1. Build the image with package.sh, push it to your registry, and enter its name below.
 #   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. It allows io_uring.
 #      Or set seccompProfile below to {type: RuntimeDefault}: if that denies io_uring, the nodes use epoll.
 #   3. kubectl apply -f rollout-guard.yaml
 #      Without it, a change of this file while a pod is not ready can stop a member that the quorum needs.
-#   4. kubectl apply -f statefulset.yaml
+#   4. Create the certificates, with your namespace in place of NAMESPACE. Add a --client for each application.
+#        kvctl cert create --dir certs --node 'distribkv,*.distribkv.NAMESPACE.svc' --client root
+#        kubectl create secret generic distribkv-certs --from-file certs/distribkv,certs/root.crt,certs/root.key
+#      They last a year. Renew them with --renew, and replace the Secret. That needs no restart.
+#   5. kubectl apply -f statefulset.yaml
+#   6. When all pods are ready, set --initial-cluster-state=existing below, and apply this file again.
 #
 # This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members/.
-# Connections are plain text. Add the flags of tuning/tls/new-cluster.md before clients use the cluster.
-# The Helm chart in tuning/chart has TLS, and steps for scaling.
+# To add TLS to a cluster that runs in plain text, follow tuning/tls/running-cluster.md.
+# The Helm chart in tuning/chart creates the certificates itself, and has steps for scaling.
 
 apiVersion: v1
 kind: Service
@@ -75,17 +80,27 @@ spec:
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/distribkv/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --listen-peer-urls=https://0.0.0.0:2380
+            # The kubelet has no client certificate for its probes. Without credentials, this port shows no names.
             - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls=http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2379
-            - --initial-advertise-peer-urls=http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
+            - --advertise-client-urls=https://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2379
+            - --initial-advertise-peer-urls=https://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
             - "--initial-cluster=\
-              distribkv-0=http://distribkv-0.distribkv.$(POD_NAMESPACE).svc:2380,\
-              distribkv-1=http://distribkv-1.distribkv.$(POD_NAMESPACE).svc:2380,\
-              distribkv-2=http://distribkv-2.distribkv.$(POD_NAMESPACE).svc:2380"
+              distribkv-0=https://distribkv-0.distribkv.$(POD_NAMESPACE).svc:2380,\
+              distribkv-1=https://distribkv-1.distribkv.$(POD_NAMESPACE).svc:2380,\
+              distribkv-2=https://distribkv-2.distribkv.$(POD_NAMESPACE).svc:2380"
             - --initial-cluster-state=new
             - --initial-cluster-token=distribkv
+            - --cert-file=/etc/distribkv/node.crt
+            - --key-file=/etc/distribkv/node.key
+            - --trusted-ca-file=/etc/distribkv/ca.crt
+            - --client-cert-auth
+            - --peer-cert-file=/etc/distribkv/node.crt
+            - --peer-key-file=/etc/distribkv/node.key
+            - --peer-trusted-ca-file=/etc/distribkv/ca.crt
+            # All members share one certificate, so it is valid for the first pod. Those of clients are not.
+            - --peer-cert-allowed-hostname=distribkv-0.distribkv.$(POD_NAMESPACE).svc
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -94,6 +109,9 @@ spec:
             # For `kubectl exec POD -- kvctl`, which reaches its own pod without DNS.
             - {name: KVCTL_ENDPOINTS, value: "$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2379"}
             - {name: KVCTL_CONNECT_TO, value: "$(KVCTL_ENDPOINTS)=127.0.0.1:2379"}
+            - {name: KVCTL_CACERT, value: /etc/distribkv/ca.crt}
+            - {name: KVCTL_CERT, value: /etc/distribkv/root.crt}
+            - {name: KVCTL_KEY, value: /etc/distribkv/root.key}
             # Only the volume is writable.
             - {name: TMPDIR, value: /var/lib/distribkv}
             - name: DISTRIBKV_RECOVERY_ADVICE
@@ -101,7 +119,7 @@ spec:
                 if the other members have a quorum, set --initial-cluster-state=existing in the StatefulSet,
                 delete the claim data-$(POD_NAME) and this pod, and run in another pod:
                 kvctl member replace $(POD_NAME) $(POD_NAME)
-                --peer-urls http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
+                --peer-urls https://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -131,6 +149,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/distribkv}
+            - {name: certs, mountPath: /etc/distribkv, readOnly: true}
+      volumes:
+        # 288 is the mode 0440.
+        - name: certs
+          secret: {secretName: distribkv-certs, defaultMode: 288}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -90,7 +90,10 @@ class Kubelet:
         inputs = Inputs({}, {"/usr/local/bin": self.programs, "/etc/hosts": self.hosts})
         for source in pod.container.get("envFrom", []):
             kind, key = ("Secret", "secretRef") if "secretRef" in source else ("ConfigMap", "configMapRef")
-            if not (found := self.objects.get((kind, source[key]["name"]))):
+            found = self.objects.get((kind, source[key]["name"]))
+            if not found and source[key].get("optional"):
+                continue
+            if not found:
                 return None
             for name, value in found["data"].items():
                 inputs.variables[name] = base64.b64decode(value).decode() if kind == "Secret" else value

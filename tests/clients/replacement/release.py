@@ -1,18 +1,27 @@
 """A release of the Helm chart, operated with the commands of its pages."""
 
+import base64
 import json
 import re
 import shlex
 from pathlib import Path
 
+from certificates import Certificate
 from containers import Pod
 from kubelet import Kubelet
-from processes import run, wait_for
+from processes import run, wait_for, with_mounts
 from support import INSTALLED
 
 CHART = Path(__file__).parents[3] / "tuning" / "chart"
 HELM = INSTALLED / "helm" / "bin" / "helm"
 NAMESPACE = "store"
+
+
+def earlier_chart(commit: str, directory: Path) -> Path:
+    archive = directory / "chart.tar"
+    run("git", "-C", CHART.parents[1], "archive", f"--output={archive}", commit, "tuning/chart")
+    run("tar", "--extract", f"--file={archive}", f"--directory={directory}")
+    return directory / "tuning" / "chart"
 
 
 def readme_commands(heading: str) -> list[str]:
@@ -27,13 +36,12 @@ def readme_commands(heading: str) -> list[str]:
 class Release:
     def __init__(self, kubelet: Kubelet) -> None:
         self.kubelet = kubelet
-        self.scheme = "http"
 
     def run(self, line: str) -> str:
         """Runs helm or kubectl in the directory of the case."""
         api = self.kubelet.api
         source, _, line = line.rpartition(" | ")
-        words = shlex.split(line.replace("http://", f"{self.scheme}://"))
+        words = shlex.split(line)
         prefix = ["env", f"--chdir={api.directory}", f"HOME={api.directory}"]
         match [str(CHART) if word == "tuning/chart" else word for word in words]:
             case ["kubectl", "-n", _, "exec", "deploy/distribkv-archive", "--", *command]:
@@ -88,6 +96,18 @@ class Release:
         for index in indexes:
             self.run(f"kubectl -n {NAMESPACE} delete pvc data-distribkv-{index}")
         self.delete_pods(*indexes)
+
+    def certificate(self, secret: str) -> Certificate:
+        api = self.kubelet.api
+        directory = api.directory / secret
+        directory.mkdir(exist_ok=True)
+        for name, content in api.read("secret", secret, f"--namespace={NAMESPACE}")["data"].items():
+            (directory / name).write_bytes(base64.b64decode(content))
+        return Certificate(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
+
+    def beside(self, *command: str) -> list[str]:
+        """The command line for a program outside of the pods, which resolves their names."""
+        return with_mounts({"/etc/hosts": self.kubelet.hosts}, *command)
 
     def members(self) -> dict[str, str]:
         """The state of each member."""

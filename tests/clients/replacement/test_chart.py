@@ -10,7 +10,7 @@ import yaml
 
 from kubelet import Kubelet
 from kubernetes import ApiServer, ControllerManager
-from processes import attempt, get, run, wait_for, with_mounts
+from processes import attempt, get, run, wait_for
 from release import CHART, HELM, NAMESPACE, Release, readme_commands
 from s3 import new_key
 from support import ETCD, single
@@ -30,12 +30,15 @@ VARIANTS = [
     "replicas=3",
     TLS,
     f"{TLS},{KEYSPACES}",
-    f"{TLS},tls.peerSecretName=peers,tls.clientCertAuth=false",
+    f"{TLS},tls.peerSecretName=peers,tls.clientCertAuth=false,rootPasswordSecretName=root",
     "seccomp.localhostProfile=distribkv.json,io=io_uring",
     "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
     "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null",
     "minReadySeconds=0,readinessProbe.initialDelaySeconds=35",
-    "replicas=16,initialClusterState=existing",
+    "replicas=16,initialClusterState=existing,tls.generate=true",
+    "insecure=true",
+    "insecure=true,tls.generate=true,tls.optional=true",
+    f"{KEYSPACES},{ARCHIVE},tls.clients={{shop,no}}",
     f"{ZONES},zoneLabel=rack,nodeSelector.disk=ssd,tolerations[0].operator=Exists",
     f"{ZONES},fullnameOverride={'n' * 52},replicas=16,{RESTORE},restore.replicas=5",
     f"fullnameOverride={'n' * 52},persistence.storageClassName=local",
@@ -106,8 +109,7 @@ def issue(directory, name, hosts):
 
 def create_secret(release, directory):
     issue(directory, "tls", MEMBER_NAMES)
-    release.follow("TLS")
-    release.scheme = "https"
+    release.follow("Your own certificates")
 
 
 def create_claim(release, directory):
@@ -195,7 +197,16 @@ def test_lint():
         ("keyspaces.a.port=2479,keyspaces.b.port=2479", "in use for the keyspace a"),
         ("keyspaces.a.quota=much", "quota"),
         ("keyspaces.a.retention=1h,keyspaces.a.revisions=5", "either retention or revisions"),
-        ("keyspaceDomain=ks.example", "needs tls.secretName"),
+        ("insecure=true,keyspaceDomain=ks.example", "needs certificates"),
+        ("tls.generate=false", "set insecure=true to leave it open"),
+        ("initialClusterState=existing", "needs tls.generate=true"),
+        (f"{TLS},tls.generate=true", "either tls.generate or tls.secretName"),
+        ("tls.optional=true", "tls.optional needs insecure=true"),
+        ("tls.optional=true,insecure=true", "and tls.generate=true"),
+        (f"{TLS},tls.clients={{shop}}", "tls.clients needs"),
+        ("tls.clients={Shop}", "/tls/clients/0"),
+        ("tls.clientCertAuth=false", "set rootPasswordSecretName, or insecure=true"),
+        (f"{TLS},{KEYSPACES},serviceMonitor.enabled=true", "set serviceMonitor.secretName"),
         (f"{TLS},keyspaceDomain=store.svc", "would select a keyspace"),
         ("archive.url=/archive/store", "needs archive.claimName"),
         (f"{ARCHIVE},archive.url=s3://backups", "S3 takes none"),
@@ -251,10 +262,12 @@ def test_objects_for_keyspaces():
     objects = render(f"{OPERATORS},{KEYSPACES}")
     assert of_kind("StatefulSet", objects) == of_kind("StatefulSet", render(OPERATORS))
     assert [service["spec"]["ports"][-1]["port"] for service in of_kind("Service", objects)] == [2479] * 2
-    (certificate,) = of_kind("Certificate", objects)
+    certificate, scraper = of_kind("Certificate", objects)
     assert {"*.ks.example", "*.distribkv-2.ks.example"} <= set(certificate["spec"]["dnsNames"])
     (monitor,) = of_kind("ServiceMonitor", objects)
     assert monitor["spec"]["endpoints"][1]["path"] == "/metrics/keyspaces"
+    assert monitor["spec"]["endpoints"][1]["tlsConfig"]["keySecret"]["name"] == scraper["spec"]["secretName"]
+    assert "server auth" not in scraper["spec"]["usages"]
 
 
 def test_objects_for_the_archive():
@@ -302,6 +315,7 @@ def test_objects_for_a_restore():
     native = "restore.from=s3://b,restore.redistribute=true,restore.nativeBackup=extra-1,restore.elapsed=2h"
     command = pod_of(render(f"{values},{native}"))["spec"]["containers"][0]["command"]
     assert command[-4:] == ["--redistribute", "--elapsed=2h", "--from=s3://b", "--native-backup=extra-1"]
+    assert "- --allow-public\n" in run(*TEMPLATE, f"--set={RESTORE},restore.allowPublic=true")
 
 
 def test_dry_run(api):
@@ -339,8 +353,7 @@ def test_defaults_then_io_uring(release, api):
     ids=["runtime_default", "localhost_io_uring", "localhost_epoll"],
 )
 def test_scale_and_replace(release, directory, values):
-    create_secret(release, directory)
-    release.install(f"{TLS},{values}")
+    release.install(values)
     write_key(release)
     first = release.pod(0)
     first.execute("kvctl", "snapshot")
@@ -363,10 +376,9 @@ def test_scale_and_replace(release, directory, values):
         assert all("io_uring" in line for line in denied), denied
 
 
-def test_commands_in_a_pod(release, directory):
+def test_commands_in_a_pod(release):
     """The pod's name does not resolve, and only its volume is writable."""
-    create_secret(release, directory)
-    release.install(f"{TLS},replicas=1")
+    release.install("replicas=1")
     pod, backup = release.pod(0), "/var/lib/distribkv/backup"
     release.kubelet.hosts.write_text("")
     pod.execute("kvctl", "status")
@@ -396,17 +408,17 @@ def test_archiver_before_the_members(release, directory):
 
 
 def test_tls_for_a_running_cluster(release, directory):
-    release.install("replicas=3")
+    release.install("insecure=true")
     write_key(release)
     create_secret(release, directory)
-    release.upgrade(TLS)
+    release.upgrade(f"{TLS},insecure=false")
     wait_for("the first pod with TLS", lambda: "--client-cert-auth" in release.pod(2).container["args"])
     release.delete_pods(0, 1, 2)
     assert_one_cluster(release, 3)
 
     pod = release.pod(0)
     issue(directory, "client", ["client.store.svc"])
-    etcdctl = with_mounts({"/etc/hosts": release.kubelet.hosts}, "etcdctl", "--write-out=json")
+    etcdctl = release.beside("etcdctl", "--write-out=json")
     etcdctl += [f"--endpoints=https://{pod.host}:2379", f"--cacert={directory}/ca.crt"]
     assert attempt(*etcdctl, "get", "key").returncode != 0
     etcdctl += [f"--cert={directory}/client.crt", f"--key={directory}/client.key"]
@@ -422,7 +434,7 @@ def test_tls_for_a_running_cluster(release, directory):
             return connection.getpeercert()["subjectAltName"]
 
     issue(directory, "tls", [*MEMBER_NAMES, "renewed.example"])
-    secret = release.run(f"{readme_commands('TLS')[0]} --dry-run=client --output=yaml")
+    secret = release.run(f"{readme_commands('Your own certificates')[0]} --dry-run=client --output=yaml")
     (directory / "secret.yaml").write_text(secret)
     release.run("kubectl replace --filename=secret.yaml")
     wait_for("the renewed certificate", served_names, lambda names: ("DNS", "renewed.example") in names)
@@ -451,16 +463,19 @@ def test_declared_keyspaces(release):
         rows = map(json.loads, first.execute("kvctl", "keyspace", "list", "--output=json").splitlines()[1:])
         return {row["name"]: (row["port"], row["quota_bytes"], row["retention"]) for row in rows}
 
+    def etcdctl(pod, *arguments):
+        flags = release.certificate("distribkv-client-root").etcdctl_flags()
+        return run(*release.beside("etcdctl", f"--endpoints=https://{pod.host}:2479", *flags, *arguments))
+
     release.install("initialClusterState=new,keyspaces.green.revisions=2000000")
     first = release.pod(0)
     release.follow("Keyspaces")
     green = (None, None, "2000000 revisions")
     assert settings() == {"blue": (2479, 2 << 30, None), "green": green}
-    run("etcdctl", f"--endpoints={first.ip}:2479", "put", "key", "blue")
+    etcdctl(first, "put", "key", "blue")
     release.upgrade("keyspaces.green=null,keyspaces.blue.retention=1h")
     release.follow("Keyspaces")
     assert settings() == {"blue": (2479, 2 << 30, "1h"), "green": green}
-    assert 'distribkv_keyspace_live_keys{keyspace="blue"} 1' in get(2381, "/metrics/keyspaces", first.ip)
     assert release.pod(0) is first and not first.exit_codes
 
     write_key(release)
@@ -469,7 +484,7 @@ def test_declared_keyspaces(release):
     release.lose_volumes(1)
     assert_refused(release.pod(1), 20)
     release.follow("Replace a lost volume")
-    assert run("etcdctl", f"--endpoints={release.ready_pod(1).ip}:2479", "get", "key") == "key\nblue\n"
+    assert etcdctl(release.ready_pod(1), "get", "key") == "key\nblue\n"
 
 
 def test_archive(release, directory):
@@ -500,9 +515,8 @@ def test_archive(release, directory):
 def test_restore(release, directory):
     uninstall, delete_volumes, restore, _logs, end_restore, serve = commands_with_claim("Restore")
     create_key, store_key, use_key, back_up = commands_with_claim("Encryption")
-    create_secret(release, directory)
     create_claim(release, directory)
-    release.install(TLS)
+    release.install("replicas=3")
     new_key(directory / create_key.removeprefix("age-keygen -o "))
     release.run(store_key)
     release.run(use_key)

@@ -12,7 +12,7 @@ from test_chart import IMAGE, RESTORE, TEMPLATE, ZONES, api, of_kind, pod_of, re
 from test_rollouts import StatefulSet
 
 PODS_MAX = 16
-LARGEST = f"{ZONES},replicas={PODS_MAX},initialClusterState=existing"
+LARGEST = f"{ZONES},replicas={PODS_MAX},initialClusterState=existing,tls.generate=true"
 EXPECTED = {f"distribkv-{index}": "abc"[index % 3] for index in range(PODS_MAX)}
 # Without the controller of nodes, no pod is evicted from a node that lacks a kubelet.
 CONTROLLERS = "statefulset,deployment,replicaset,persistentvolume-binder"

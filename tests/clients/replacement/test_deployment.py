@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from certificates import Certificate
 from kubernetes import ApiServer
 from processes import Process, attempt, get, run, start_all, wait_for, with_mounts
 from s3 import new_key
@@ -115,7 +117,7 @@ def test_statefulset_dry_run(cluster, directory):
         assert "statefulset.apps/distribkv created (server dry run)" in output
 
 
-def test_statefulset_command(store, directory):
+def test_statefulset_command(kvserver, directory):
     """The three command lines form a cluster. A loopback address for each pod replaces 0.0.0.0."""
     spec = manifest("StatefulSet")["spec"]
     (container,) = spec["template"]["spec"]["containers"]
@@ -124,21 +126,30 @@ def test_statefulset_command(store, directory):
     hosts = directory / "hosts"
     hosts.write_text("".join(f"{ip} {pod}.{spec['serviceName']}.store.svc\n" for pod, ip in pods.items()))
 
+    (create,) = re.findall(r"^# +kvctl (cert create .*)", MANIFEST.read_text(), re.MULTILINE)
+    kvctl = kvserver.program.resolve().with_name("kvctl")
+    run("env", f"--chdir={directory}", kvctl, *shlex.split(create.replace("NAMESPACE", "store")))
+    certs = directory / "certs"
+
     with ExitStack() as stack:
         nodes = [stack.enter_context(Process(pod, directory)) for pod in pods]
         for node, (pod, ip) in zip(nodes, pods.items(), strict=True):
             flags = " ".join(container["args"]).replace("0.0.0.0", ip)
+            flags = flags.replace("/etc/distribkv", str(certs / "distribkv"))
             flags = flags.replace("$(POD_NAME)", pod).replace("$(POD_NAMESPACE)", "store")
             (directory / pod / "distribkv").mkdir(parents=True)
             mounts = {"/etc/hosts": hosts, "/var/lib": directory / pod}
-            node.command = with_mounts(mounts, str(store.program), *flags.split(), *store.small_flags)
+            node.command = with_mounts(mounts, str(kvserver.program), *flags.split(), *kvserver.small_flags)
             node.host, node.port = ip, ports["metrics"]
         start_all(nodes)
         for node in nodes:
             for name in ["startupProbe", "livenessProbe", "readinessProbe"]:
                 probe = container[name]["httpGet"]
                 assert get(ports[probe["port"]], probe["path"], node.host) is not None, name
-        etcdctl = ["etcdctl", f"--endpoints={nodes[0].host}:{ports['client']}", "--write-out=json"]
+        endpoint = f"distribkv-0.{spec['serviceName']}.store.svc:{ports['client']}"
+        etcdctl = with_mounts({"/etc/hosts": hosts}, "etcdctl", f"--endpoints={endpoint}", "--write-out=json")
+        assert attempt(*etcdctl, "put", "key", "value").returncode != 0
+        etcdctl += Certificate(certs / "root.crt", certs / "root.key", certs / "ca.crt").etcdctl_flags()
         run(*etcdctl, "put", "key", "value")
         members = json.loads(run(*etcdctl, "member", "list"))["members"]
         assert sorted(member["name"] for member in members) == list(pods)

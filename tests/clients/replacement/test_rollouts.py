@@ -9,7 +9,7 @@ import yaml
 from kubelet import ready_condition
 from kubernetes import ControllerManager
 from processes import attempt, run, wait_for
-from release import CHART, HELM, NAMESPACE
+from release import CHART, HELM, NAMESPACE, earlier_chart
 from test_chart import IMAGE, api, of_kind, render  # noqa: F401
 from test_deployment import HOST, MANIFEST
 
@@ -153,12 +153,9 @@ def test_rollouts_that_need_no_wait(pods):
 
 @pytest.mark.parametrize("is_ready", [True, False])
 def test_upgrade_of_a_chart_without_the_policy(pods, directory, is_ready):
-    archive = directory / "chart.tar"
-    run("git", "-C", CHART.parents[1], "archive", f"--output={archive}", UNGUARDED_RELEASE, "tuning/chart")
-    run("tar", "--extract", f"--file={archive}", f"--directory={directory}")
-    run(*pods.helm("install", "distribkv", directory / "tuning" / "chart", IMAGE))
+    run(*pods.helm("install", "distribkv", earlier_chart(UNGUARDED_RELEASE, directory), IMAGE))
     uids = pods.start()
-    upgrade = pods.upgrade("image.tag=next")
+    upgrade = pods.upgrade("image.tag=next,insecure=true")
     if is_ready:
         run(*upgrade)
         pods.replaced(2, uids)

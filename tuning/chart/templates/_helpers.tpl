@@ -9,18 +9,6 @@
 {{ include "distribkv.name" . }}-members.{{ .Release.Namespace }}.svc
 {{- end -}}
 
-{{- define "distribkv.scheme" -}}
-{{ if .Values.tls.secretName }}https{{ else }}http{{ end }}
-{{- end -}}
-
-{{- define "distribkv.clusterState" -}}
-{{- if (.Values.restore).from -}}
-new
-{{- else -}}
-{{ .Values.initialClusterState | default (ternary "new" "existing" .Release.IsInstall) }}
-{{- end -}}
-{{- end -}}
-
 {{- define "distribkv.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -66,14 +54,14 @@ labelSelector:
 {{ divf (trimSuffix "m" $request) $unitsPerCpu | ceil | max 2 }}
 {{- end -}}
 
-{{- define "distribkv.kvctlTls" -}}
-{{- if .Values.tls.secretName }}
-            - {name: KVCTL_CACERT, value: /etc/distribkv/tls/ca.crt}
-{{- if .Values.tls.clientCertAuth }}
-            - {name: KVCTL_CERT, value: /etc/distribkv/tls/tls.crt}
-            - {name: KVCTL_KEY, value: /etc/distribkv/tls/tls.key}
-{{- end }}
-{{- end }}
+{{/* The annotations of an object that outlasts the release and its rollbacks, as the volumes do. */}}
+{{- define "distribkv.keep" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Prune=false,Delete=false
+{{- end -}}
+
+{{- define "distribkv.scrapesKeyspaces" -}}
+{{ if and .Values.serviceMonitor.enabled (or .Values.keyspaces .Values.serviceMonitor.keyspaces) }}true{{ end }}
 {{- end -}}
 
 {{/* The pods declare none of these ports, so that a new keyspace restarts no member. */}}
@@ -87,16 +75,10 @@ labelSelector:
 
 {{/* The checks whose messages values.schema.json cannot express. */}}
 {{- define "distribkv.checkValues" -}}
-{{- /* Three founders all need each other. Four of five do not, and could found a cluster beside the fifth. */ -}}
-{{- if and (eq (include "distribkv.clusterState" .) "new") (not (.Values.restore).from) (gt (int .Values.replicas) 3) -}}
-{{- fail "a new cluster has at most 3 replicas. Install 3, then scale up with initialClusterState=existing" -}}
-{{- end -}}
-{{- $tls := .Values.tls -}}
-{{- if and (or $tls.peerSecretName $tls.certManager.issuerRef) (not $tls.secretName) -}}
-{{- fail "tls.peerSecretName and tls.certManager.issuerRef need tls.secretName" -}}
-{{- end -}}
-{{- include "distribkv.checkKeyspaces" . -}}
 {{- include "distribkv.checkRestore" . -}}
+{{- include "distribkv.checkFounding" . -}}
+{{- include "distribkv.checkTls" . -}}
+{{- include "distribkv.checkKeyspaces" . -}}
 {{- if .Values.zones -}}
 {{- include "distribkv.checkZones" . -}}
 {{- end -}}
@@ -132,8 +114,8 @@ labelSelector:
 {{- end -}}
 {{- end -}}
 {{- with .Values.keyspaceDomain -}}
-{{- if not $.Values.tls.secretName -}}
-{{- fail "keyspaceDomain needs tls.secretName, because only TLS has server names" -}}
+{{- if not (include "distribkv.tls" $ | fromJson).server -}}
+{{- fail "keyspaceDomain needs certificates, because only TLS has server names" -}}
 {{- end -}}
 {{- $host := print "." (include "distribkv.domain" $) -}}
 {{- $fullHost := print $host "." $.Values.tls.certManager.clusterDomain -}}

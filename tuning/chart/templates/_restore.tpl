@@ -20,6 +20,9 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- if .Values.restore.redistribute }}
 - --redistribute
 {{- end }}
+{{- if .Values.restore.allowPublic }}
+- --allow-public
+{{- end }}
 {{- if and .Values.restore.replicas .Values.zones }}
 {{- $zones := list }}
 {{- range until (int .Values.replicas) }}
@@ -27,7 +30,7 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- end }}
 - --zones={{ join "," $zones }}
 {{- end }}
-{{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" "redistribute" }}
+{{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" "redistribute" "allowPublic" }}
 {{- if $value }}
 {{- /* Helm reads the numbers in a file as floats. The kubelet would replace $(NAME) with a variable. */}}
 {{- $text := ternary $value (int64 $value) (kindIs "string" $value) | toString | replace "$" "$$" }}

@@ -5,7 +5,7 @@
 {{- fail "a directory in archive.url needs archive.claimName, and S3 takes none" }}
 {{- end }}
 {{- $name := include "distribkv.name" . }}
-{{- $tls := .Values.tls }}
+{{- $tls := include "distribkv.tls" . | fromJson }}
 {{- /* Another name keeps the pod out of the members' services, disruption budget and anti-affinity. */ -}}
 {{- $selector := include "distribkv.selector" . | fromYaml }}
 {{- $_ := set $selector "app.kubernetes.io/name" (print .Chart.Name "-archive") }}
@@ -106,8 +106,8 @@ spec:
             {{- if $archive.claimName }}
             - {name: archive, mountPath: /archive}
             {{- end }}
-            {{- if $tls.secretName }}
-            - {name: tls, mountPath: /etc/distribkv/tls, readOnly: true}
+            {{- if $tls.kvctl }}
+            - {name: kvctl-tls, mountPath: /etc/distribkv/kvctl-tls, readOnly: true}
             {{- end }}
             {{- if $archive.caSecretName }}
             - {name: s3, mountPath: /etc/distribkv/s3, readOnly: true}
@@ -121,8 +121,8 @@ spec:
         - name: archive
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
-        {{- with $tls.secretName }}
-        - name: tls
+        {{- with $tls.kvctl }}
+        - name: kvctl-tls
           secret: {secretName: {{ quote . }}, defaultMode: 288}
         {{- end }}
         {{- with $archive.encryptionSecretName }}

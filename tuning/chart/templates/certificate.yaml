@@ -11,20 +11,22 @@ spec:
   commonName: {{ $name }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
-  dnsNames:
-    - "*.{{ include "distribkv.domain" . }}"
-    - "*.{{ include "distribkv.domain" . }}.{{ $manager.clusterDomain }}"
-    - {{ $name }}
-    - {{ $name }}.{{ .Release.Namespace }}
-    - {{ $name }}.{{ .Release.Namespace }}.svc
-    - {{ $name }}.{{ .Release.Namespace }}.svc.{{ $manager.clusterDomain }}
-    {{- with $domain := .Values.keyspaceDomain }}
-    - "*.{{ $domain }}"
-    {{- range until (int $.Values.replicas) }}
-    - "*.{{ $name }}-{{ . }}.{{ $domain }}"
-    {{- end }}
-    {{- end }}
-    {{- range $manager.extraDnsNames }}
-    - {{ quote . }}
-    {{- end }}
+  dnsNames: {{ include "distribkv.dnsNames" . }}
+{{- $clients := .Values.tls.clients | default list }}
+{{- if and (include "distribkv.scrapesKeyspaces" .) .Values.tls.clientCertAuth (not .Values.serviceMonitor.secretName) }}
+{{- $clients = append $clients "metrics" | uniq }}
+{{- end }}
+{{- range $clients }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- set (include "distribkv.metadata" $ | fromYaml) "name" (print $name "-client-" .) | toYaml | nindent 2 }}
+spec:
+  secretName: {{ $name }}-client-{{ . }}
+  issuerRef: {{ toJson $manager.issuerRef }}
+  commonName: {{ quote . }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+{{- end }}
 {{- end }}

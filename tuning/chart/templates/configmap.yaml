@@ -15,3 +15,27 @@ data:
   INITIAL_CLUSTER_STATE: {{ include "distribkv.clusterState" . }}
   # Only the volume is writable. An emptyDir would make `kubectl drain` refuse the pod.
   TMPDIR: /var/lib/distribkv
+{{- $found := include "distribkv.found" . | fromJson }}
+{{- $metadata := set (include "distribkv.metadata" . | fromYaml) "name" (print (include "distribkv.name" .) "-founded") }}
+{{- if eq (include "distribkv.clusterState" .) "existing" }}
+---
+# Overrides the state above. A cluster grows only in this state, and no rollback or older values take it back.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+  annotations:
+    {{- include "distribkv.keep" . | nindent 4 }}
+data:
+  INITIAL_CLUSTER_STATE: existing
+{{- else if and $found.isFounded (not (.Values.restore).from) }}
+---
+# The earlier installation and all its volumes are gone. This hook deletes its record.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}

@@ -19,9 +19,34 @@ spec:
         - action: replace
           targetLabel: job
           replacement: distribkv-etcd/{{ .Release.Namespace }}/{{ include "distribkv.name" . }}
-    {{- if or .Values.keyspaces .Values.serviceMonitor.keyspaces }}
+    {{- if include "distribkv.scrapesKeyspaces" . }}
+    {{- $name := include "distribkv.name" . }}
+    {{- $tls := include "distribkv.tls" . | fromJson }}
+    {{- $hasCertificate := and $tls.server .Values.tls.clientCertAuth }}
+    {{- $secret := .Values.serviceMonitor.secretName }}
+    {{- if and $hasCertificate (or $tls.isGenerated .Values.tls.certManager.issuerRef) }}
+    {{- $secret = $secret | default (print $name "-client-metrics") }}
+    {{- end }}
+    {{- if not (or $secret .Values.insecure) }}
+    {{- fail "Prometheus needs credentials for the metrics of keyspaces: set serviceMonitor.secretName" }}
+    {{- end }}
     - port: metrics
       path: /metrics/keyspaces
+      {{- if and $secret $tls.server }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ $name }}.{{ .Release.Namespace }}.svc
+        ca: {secret: {name: {{ quote $secret }}, key: ca.crt}}
+        {{- if $hasCertificate }}
+        cert: {secret: {name: {{ quote $secret }}, key: tls.crt}}
+        keySecret: {name: {{ quote $secret }}, key: tls.key}
+        {{- end }}
+      {{- end }}
+      {{- if and $secret (not $hasCertificate) }}
+      basicAuth:
+        username: {name: {{ quote $secret }}, key: username}
+        password: {name: {{ quote $secret }}, key: password}
+      {{- end }}
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
         - action: replace

@@ -3,7 +3,14 @@
 {{- $domain := include "distribkv.domain" . }}
 {{- $scheme := include "distribkv.scheme" . }}
 {{- $repository := required "set image.repository to an image of tuning/host/Containerfile" .Values.image.repository }}
-{{- $tls := .Values.tls }}
+{{- $tls := include "distribkv.tls" . | fromJson }}
+{{- $secrets := dict }}
+{{- if $tls.server }}
+{{- $secrets = dict "tls" $tls.server "peer-tls" $tls.peer "kvctl-tls" $tls.kvctl }}
+{{- end }}
+{{- with .Values.rootPasswordSecretName }}
+{{- $_ := set $secrets "root" . }}
+{{- end }}
 {{- $restoreFrom := (.Values.restore).from | default "" }}
 {{- /* Only pods that restore get access to the archive. */}}
 {{- $archive := and $restoreFrom .Values.archive | default dict }}
@@ -94,17 +101,17 @@ spec:
             {{- end }}
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
-            # Plain text, because the kubelet has no client certificate for its probes.
+            # The kubelet has no client certificate for its probes. Without credentials, this port shows no names.
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
             - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
             - --initial-cluster=$(INITIAL_CLUSTER)
             - --initial-cluster-state=$(INITIAL_CLUSTER_STATE)
             - --initial-cluster-token={{ $name }}
-            {{- if $tls.secretName }}
+            {{- if $tls.server }}
             - --cert-file=/etc/distribkv/tls/tls.crt
             - --key-file=/etc/distribkv/tls/tls.key
-            {{- if $tls.clientCertAuth }}
+            {{- if .Values.tls.clientCertAuth }}
             - --trusted-ca-file=/etc/distribkv/tls/ca.crt
             - --client-cert-auth
             {{- end }}
@@ -114,17 +121,29 @@ spec:
             # All members share one certificate, so it is valid for the first pod. Those of clients are not.
             - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
             {{- end }}
+            {{- if .Values.tls.optional }}
+            - --peer-tls-optional
+            {{- end }}
+            {{- if .Values.rootPasswordSecretName }}
+            - --root-password-file=/etc/distribkv/root/password
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
+            {{- if not $restoreFrom }}
+            - configMapRef: {name: {{ $name }}-founded, optional: true}
+            {{- end }}
             {{- with $archive.secretName }}
             - secretRef: {name: {{ quote . }}}
             {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- if .Values.insecure }}
+            - {name: DISTRIBKV_INSECURE, value: "1"}
+            {{- end }}
             # For `kubectl exec POD -- kvctl`.
             - {name: KVCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
             # After a restart, DNS caches still have the address of the previous pod.
@@ -174,9 +193,8 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/distribkv}
-            {{- if $tls.secretName }}
-            - {name: tls, mountPath: /etc/distribkv/tls, readOnly: true}
-            - {name: peer-tls, mountPath: /etc/distribkv/peer-tls, readOnly: true}
+            {{- range $volume, $_ := $secrets }}
+            - {name: {{ $volume }}, mountPath: /etc/distribkv/{{ $volume }}, readOnly: true}
             {{- end }}
             {{- if $restoreFrom }}
             - {name: restore, mountPath: /run/restore}
@@ -190,14 +208,12 @@ spec:
             {{- if $archive.encryptionSecretName }}
             - {name: encryption, mountPath: /etc/distribkv/encryption, readOnly: true}
             {{- end }}
-      {{- if or $tls.secretName $restoreFrom }}
+      {{- if or $secrets $restoreFrom }}
       volumes:
-        {{- if $tls.secretName }}
-        # 288 is the mode 0440.
-        - name: tls
-          secret: {secretName: {{ quote $tls.secretName }}, defaultMode: 288}
-        - name: peer-tls
-          secret: {secretName: {{ $tls.peerSecretName | default $tls.secretName | quote }}, defaultMode: 288}
+        {{- /* 288 is the mode 0440. */}}
+        {{- range $volume, $secretName := $secrets }}
+        - name: {{ $volume }}
+          secret: {secretName: {{ quote $secretName }}, defaultMode: 288}
         {{- end }}
         {{- if $restoreFrom }}
         - {name: restore, emptyDir: {}}
