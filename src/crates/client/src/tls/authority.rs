@@ -43,7 +43,7 @@ impl Subject<'_> {
     #[doc(hidden)]
     pub const NODE: &'static str = "node";
 
-    /// Whether a certificate can name this host: an IP address, a DNS name, or a wildcard for its first label.
+    /// Whether a certificate can name this host: an IP address, or a DNS name that may start with `*.`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_host(host: &str) -> bool {

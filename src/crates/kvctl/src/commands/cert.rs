@@ -53,12 +53,13 @@ pub struct CreateArgs {
     /// the flag for each node
     #[arg(long = "node", value_name = "HOST,...", value_parser = Holder::node)]
     nodes: Vec<Holder>,
-    /// The name of one client. With access control, it acts as the user of this name. Repeat the flag for each
-    /// client
+    /// The name of one client. With access control, it acts as the user of this name. Repeat the flag for
+    /// each client
     #[arg(long = "client", value_name = "NAME", value_parser = Holder::client)]
     clients: Vec<Holder>,
     /// Days until the certificates expire. A new CA lasts ten years
-    #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
+    #[arg(long, value_name = "N", default_value_t = 365)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: u16,
     /// Replaces the certificates and keys of these nodes and clients, but never the CA. The earlier
     /// certificates stay valid
@@ -103,7 +104,7 @@ impl Holder {
         Ok(Self { name: name.into(), hosts: Vec::new() })
     }
 
-    /// The directory of a node. Its files have the same names for all nodes, which can thus share their settings.
+    /// The directory of a node. All nodes have the same file names, and so can share their settings.
     fn own_dir(&self, dir: &Path) -> Option<PathBuf> {
         self.hosts.first().map(|host| dir.join(host))
     }
