@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the programs of a directory, with their units, completions, man pages and the manual, and creates the user
-# distribkv. It starts nothing. With ROOT, it only copies the files of a package there.
+# distribkv. It starts nothing, and refuses a server that could not start the nodes of this host. With ROOT, it only
+# copies the files of a package there.
 #
 # RUNNER is the emulator for programs of another architecture.
 set -eu
@@ -24,6 +25,13 @@ for name in $programs; do
 done
 
 mkdir -p "$bin" "$root$units" "$share/bash-completion/completions" "$share/fish/vendor_completions.d" "$share/zsh/$zsh"
+if [ -z "$root" ]; then
+  # The sandbox of a node hides /tmp and /home.
+  install "$1/kvserver" "$bin/kvserver.new"
+  trap 'rm -f "$bin/kvserver.new"' EXIT
+  "$host/check-settings.sh" "$bin/kvserver.new" ||
+    { echo "$0: nothing was changed. Change the settings, or stop and disable that unit" >&2; exit 2; }
+fi
 for name in $programs; do
   install "$1/$name" "$bin/"
   ${RUNNER-} "$bin/$name" --man-pages "$share/man/man1"
@@ -42,6 +50,7 @@ for unit in "$host"/*.service; do
 done
 # Minimal systems omit /usr/share/doc, so the templates have a place of their own.
 install -D -m 644 -t "$root/usr/share/distribkv" "$host"/*.conf "$host"/*.env "$host/../three-nodes.toml"
+install "$host/check-settings.sh" "$root/usr/share/distribkv/"
 "$host/install-manual.sh" "$root/usr/share/doc/distribkv"
 
 [ -z "$root" ] || exit 0

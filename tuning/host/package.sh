@@ -124,7 +124,7 @@ make_deb() {
   echo /etc/needrestart/conf.d/distribkv.conf >"$root/DEBIAN/conffiles"
   sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@GLIBC@/$glibc/; s/@KIB@/$kib/" \
     tuning/host/debian/control >"$root/DEBIAN/control"
-  for script in postinst prerm postrm; do
+  for script in preinst postinst prerm postrm; do
     install "tuning/host/debian/$script.sh" "$root/DEBIAN/$script"
   done
   (cd "$root" && find lib usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
