@@ -49,8 +49,6 @@ class Host(Process):
             "0.0.0.0": f"127.0.0.{number}",
             "--id 1": f"--id {number}",
             "%i": str(number),
-            "kv1.crt": f"{name}.crt",
-            "kv1.key": f"{name}.key",
             'retention = "1h"': 'retention = "3s"',
         }
         state = self.root / "var/lib" / ("distribkv-archive" if name == "admin" else "distribkv")
