@@ -48,7 +48,7 @@ class Cluster:
         self.guest.run(
             f"systemctl start --no-block {UNIT}; for id in 2 3; do systemctl is-active --quiet peer-$id || "
             "systemd-run --collect --unit peer-$id kvserver --config /etc/distribkv/cluster.toml --id $id "
-            "--data-dir /var/lib/peer-$id --profile dev --io epoll; done"
+            "--certs-dir ~/certs/kv$id.example --data-dir /var/lib/peer-$id --profile dev --io epoll; done"
         )
         self.wait_for_status("kvserver ready")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 AGENT = Path(__file__).with_name("agent.sh")
 PACKAGES = (
     "linux-image-cloud-amd64,systemd,systemd-sysv,udev,dbus,procps,sudo,xfsprogs,"
-    "age,ca-certificates,cryptsetup,iproute2,openssl"
+    "age,ca-certificates,cryptsetup,curl,iproute2"
 )
 AGENT_UNIT = """\
 [Unit]

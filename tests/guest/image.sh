@@ -62,6 +62,15 @@ name=docker.io/library/distribkv:$(umoci list --layout "$dir/image")
 skopeo --insecure-policy copy --quiet "docker-archive:$image:$name" "dir:$dir/copy"
 grep -q '^ID=' "$dir/bundle/rootfs/etc/os-release"
 
+echo "the default command listens only on loopback, and another address needs credentials"
+start sh -c 'cd /data && exec kvserver'
+wait_until kvctl status
+[[ $(inside netstat -ltn | awk '/^tcp/ && $4 !~ /^(127\.0\.0\.1|::1):/') == '' ]] || fail "a port is open"
+status=0
+inside kvserver --data-dir /data/open --profile dev --listen 0.0.0.0:10002 || status=$?
+((status == 2))
+stop TERM
+
 echo "a write survives SIGKILL, and a change from io_uring to epoll"
 start kvserver --data-dir /data/node --profile dev --io io_uring
 wait_until kvctl put greeting hello

@@ -11,26 +11,28 @@ from pathlib import Path
 import pytest
 
 from guest import Guest, make_system
+from stranger import CONNECT_HOSTS, PLANTING, SECRET, Stranger
 
 TOP = Path(__file__).parents[2]
 DOC = "/usr/share/doc/distribkv"
 UNIT = "distribkv@1"
 INSTALL = "cd /tmp/distribkv-*; tuning/host/install.sh"
-KVCTL = "kvctl --endpoints localhost:10001 --timeout 120s"
-# The emulated CPUs stall for seconds.
-CLUSTER = """\
-[cluster]
-peers = ["localhost:10001"]
-shards = 2
-election_timeout_ms = 10000
-heartbeat_ms = 1000
-[node]
-data_dir = "/var/lib/distribkv"
+INSTALL_DEB = "dpkg --install /mnt/distribkv_*.deb"
+SETTINGS = "/etc/distribkv/cluster.toml"
+PLAIN_KVCTL = "kvctl --endpoints kv1.example:10001 --timeout 120s"
+KVCTL = f"{PLAIN_KVCTL} --cacert /root/certs/ca.crt --cert /root/certs/root.crt --key /root/certs/root.key"
+# Installs the package's settings for one node. The emulated CPUs stall for seconds.
+CONFIGURE = rf"""
+install -D -m 644 /usr/share/distribkv/three-nodes.toml {SETTINGS}
+sed -i 's/, "kv[23].example:10001"//g' {SETTINGS}
+sed -i 's/^shards.*/shards = 2\nelection_timeout_ms = 10000\nheartbeat_ms = 1000/' {SETTINGS}
 """
+# The settings of the earlier release had no certificates.
+REMOVE_TLS = f"sed -i '/cert\\|_file/d' {SETTINGS}"
 
 
 def make_earlier_package(package: Path, server: Path, directory: Path, output: Path) -> None:
-    """No earlier release has a package, so this one gets that release's programs and a lower version."""
+    """Gives the package the programs of the earlier release, and a lower version."""
     subprocess.run(["dpkg-deb", "--raw-extract", package, directory], check=True)
     for name in ["kvserver", "kvctl"]:
         subprocess.run(["strip", "-o", directory / "usr/bin" / name, server.with_name(name)], check=True)
@@ -46,11 +48,11 @@ def guest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guest]:
     (package,) = files.glob("*.deb")
     server = Path(os.environ["EARLIER_KVSERVER"])
     make_earlier_package(package, server, directory / "earlier", files / "earlier.deb")
-    (files / "cluster.toml").write_text(CLUSTER)
     shutil.copy(TOP / "tests/smoke/run_page.sh", files)
     with closing(Guest(make_system(Path(os.environ["GUEST_CACHE"])), files, directory)) as guest:
         guest.wait_for_boot()
         guest.run("mount -o ro /dev/vdb /mnt; systemctl is-system-running --wait")
+        guest.run(CONNECT_HOSTS)
         yield guest
     shutil.rmtree(directory)
 
@@ -66,19 +68,56 @@ def running_version(guest: Guest) -> str:
 def test_an_installation_starts_nothing_and_its_unit_works(guest: Guest) -> None:
     guest.run("dpkg --install /mnt/earlier.deb")
     assert guest.run("systemctl list-units --no-legend 'distribkv*'") == ""
-    guest.run("install -m 644 -D /mnt/cluster.toml /etc/distribkv/cluster.toml")
+    guest.run(CONFIGURE + REMOVE_TLS)
     guest.run(f"install -m 644 {DOC}/tuning/dev.toml /etc/distribkv/profile.toml")
-    guest.run(f"systemctl enable --now {UNIT}; {KVCTL} put greeting hello")
+    guest.run(f"systemctl enable --now {UNIT}; {PLAIN_KVCTL} put greeting hello")
     assert guest.run("stat -c %U:%a /var/lib/distribkv") == "distribkv:700"
+
+
+def test_a_refused_upgrade_names_the_remedy_and_keeps_a_server_that_starts(guest: Guest) -> None:
+    for command in PLANTING:
+        guest.run(f"{PLAIN_KVCTL} {command}")
+    assert SECRET in Stranger(guest).attempt(f"{PLAIN_KVCTL} scan").output
+    process, earlier = main_process(guest), running_version(guest)
+    refused = guest.attempt(INSTALL_DEB)
+    assert refused.code != 0 and main_process(guest) == process
+    for part in [f"{UNIT}.service would not start", "--insecure", "dpkg --configure distribkv"]:
+        assert part in refused.output
+    guest.run(f"systemctl restart {UNIT}")
+    assert running_version(guest) == earlier
+
+    # A stopped node counts too, because a boot would start it.
+    guest.run(f"systemctl stop {UNIT}")
+    assert guest.attempt(INSTALL_DEB).code != 0
+    guest.run(f"systemctl start {UNIT}")
+    assert running_version(guest) == earlier
 
 
 def test_an_upgrade_leaves_the_restart_to_the_operator(guest: Guest) -> None:
     process, earlier = main_process(guest), running_version(guest)
-    assert "Restart them" in guest.run("dpkg --install /mnt/distribkv_*.deb")
+    drop_in = f"/etc/systemd/system/{UNIT}.service.d/open.conf"
+    guest.run(rf"printf '[Service]\nEnvironment=DISTRIBKV_INSECURE=1\n' | install -D /dev/stdin {drop_in}")
+    assert "Restart them" in guest.run("dpkg --configure distribkv")
     assert main_process(guest) == process
+    assert guest.run("ls /usr/bin/kvserver*; find /run -name 'kvserver-dry-run*'") == "/usr/bin/kvserver"
     guest.run(f"systemctl restart {UNIT}")
     assert running_version(guest) == guest.run("kvserver --version") != earlier
+    assert guest.run(f"{PLAIN_KVCTL} get greeting") == "hello"
+    guest.run(f"rm -r {Path(drop_in).parent}")
+
+
+def test_the_settings_of_the_package_give_a_stranger_nothing(guest: Guest) -> None:
+    guest.run(CONFIGURE + "kvctl cert create --dir /root/certs --node kv1.example --client root")
+    # The check has the permissions of the node.
+    check = "/usr/share/distribkv/check-settings.sh /usr/bin/kvserver"
+    guest.run("cp /root/certs/kv1.example/* /etc/distribkv")
+    assert "node.key: Permission denied" in guest.attempt(check).output
+    guest.run(f"install -m 640 -g distribkv -t /etc/distribkv /root/certs/kv1.example/*; {check}")
+
+    guest.run(f"systemctl restart {UNIT}")
     assert guest.run(f"{KVCTL} get greeting") == "hello"
+    Stranger(guest).assert_gets_nothing([10001, 10009], "requires a client certificate")
+    Stranger(guest).assert_gets_no_link()
 
 
 def test_the_package_has_units_completions_and_man_pages(guest: Guest) -> None:
@@ -98,7 +137,7 @@ def test_a_removal_stops_the_node_and_keeps_its_data(guest: Guest) -> None:
     assert "keeping /var/lib/distribkv" in guest.run("dpkg --purge distribkv")
     assert guest.run("find /etc/systemd /lib/systemd -name 'distribkv*'") == ""
 
-    guest.run(f"dpkg --install /mnt/distribkv_*.deb; systemctl start {UNIT}")
+    guest.run(f"{INSTALL_DEB}; systemctl start {UNIT}")
     assert guest.run(f"{KVCTL} get greeting") == "hello"
 
 
@@ -115,6 +154,17 @@ def test_the_tarball_serves_the_same_data(guest: Guest) -> None:
     assert guest.run(f"{KVCTL} get greeting") == "hello"
 
 
+def test_the_tarball_replaces_nothing_if_a_node_would_not_start(guest: Guest) -> None:
+    before = guest.run("ls -i /usr/local/bin")
+    guest.run(REMOVE_TLS)
+    try:
+        refused = guest.attempt(f"{INSTALL} bin")
+    finally:
+        guest.run(CONFIGURE)
+    assert refused.code == 2 and "--insecure" in refused.output
+    assert guest.run("ls -i /usr/local/bin") == before
+
+
 def test_another_installation_keeps_an_edited_unit_and_programs_that_work(guest: Guest) -> None:
     unit = "/etc/systemd/system/distribkv@.service"
     guest.run(f"echo '# edited' >>{unit}")
@@ -127,7 +177,7 @@ def test_another_installation_keeps_an_edited_unit_and_programs_that_work(guest:
 
 
 @pytest.mark.parametrize("existing", ["groupadd --system", "useradd --system --no-user-group"])
-@pytest.mark.parametrize("install", ["dpkg --install /mnt/distribkv_*.deb", f"{INSTALL} bin"])
+@pytest.mark.parametrize("install", [INSTALL_DEB, f"{INSTALL} bin"])
 def test_an_installation_adds_the_missing_user_or_group(guest: Guest, install: str, existing: str) -> None:
     guest.run("systemctl stop 'distribkv*'; tar -xf /mnt/distribkv-*64.tar.gz -C /tmp")
     guest.attempt("userdel distribkv")

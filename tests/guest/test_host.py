@@ -70,7 +70,7 @@ def test_the_archiver_stores_a_snapshot_in_its_sandbox(cluster: Cluster, manual:
     guest, unit = cluster.guest, "distribkv-archive"
     try:
         # The settings name this cluster already. The later commands set up encryption.
-        for command in commands_of(manual, "Install the archiver")[:3]:
+        for command in commands_of(manual, "Install the archiver")[:5]:
             guest.run(f"cd /mnt; export SUDO_EDITOR=true; {command}")
         guest.wait_until(f"journalctl -o cat -u {unit} | grep 'stored a snapshot'")
         assert cluster.property("LimitCORE", unit) == "0"

@@ -1,10 +1,11 @@
 """Runs the commands of tuning/production.md in a new guest. `.ci/long deb` runs these tests, in their order.
 
 The page's admin host and its node 1 are two users of the guest. Two small nodes in network namespaces stand
-in for the other hosts.
+in for the other hosts. After each step, a stranger tries all ports.
 """
 
 import os
+import re
 import shlex
 import shutil
 import time
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from guest import WAIT_SECONDS, Guest, Result, make_system
+from stranger import CONNECT_HOSTS, PLANTING, Stranger
 from transcript import Step, steps
 
 PAGE = Path(__file__).parents[2] / "tuning/production.md"
@@ -39,7 +41,6 @@ for user in admin kv1 kv2 kv3; do
   echo "$user ALL=(ALL) NOPASSWD: ALL" >>/etc/sudoers
   cp /mnt/*.deb /home/$user
 done
-for id in 1 2 3; do echo 10.0.0.$id kv$id.example; done >>/etc/hosts
 install /dev/stdin /usr/local/bin/scp <<'END'
 #!/bin/bash
 target=${!#}
@@ -47,17 +48,8 @@ user=${target%.example:}
 sudo install -m 600 -o $user "${@:1:$#-1}" /home/$user
 END
 """
-CONNECT_HOSTS = """
-ip link add hosts up type bridge
-ip address add 10.0.0.1/24 dev hosts
-for id in 2 3; do
-  ip netns add kv$id
-  ip link add kv$id up master hosts type veth peer name eth0 netns kv$id
-  ip -n kv$id address add 10.0.0.$id/24 dev eth0
-  ip -n kv$id link set eth0 up
-  ip -n kv$id link set lo up
-done
-"""
+# The listening ports after each step of the page that changes them. The test adds a keyspace with a port.
+PORTS = {"5": [10001, 10009], "7": [2382, 10001, 10009]}
 
 
 class Hosts:
@@ -83,7 +75,7 @@ class Hosts:
             time.sleep(2)
 
     def start_stand_in(self, node: int) -> None:
-        files = " ".join(f"/home/kv{node}/kv{node}.{end}:/etc/distribkv/node.{end}" for end in ["crt", "key"])
+        files = " ".join(f"/home/kv{node}/node.{end}:/etc/distribkv/node.{end}" for end in ["crt", "key"])
         self.guest.run(
             f"systemd-run --collect --unit kv{node} -p NetworkNamespacePath=/run/netns/kv{node} "
             f"-p 'BindReadOnlyPaths={files}' kvserver --config /etc/distribkv/cluster.toml --id {node} "
@@ -116,12 +108,24 @@ def hosts(booted: Hosts) -> Iterator[Hosts]:
     booted.guest.attempt("journalctl --no-pager -b -n 40 -u 'distribkv*' -u 'kv*' -u 'systemd-cryptsetup*'")
 
 
-def test_every_command_prints_what_the_page_shows(hosts: Hosts) -> None:
-    for step in steps(PAGE.read_text()):
-        hosts.check(step)
-        if step.command.endswith(UNIT):
-            hosts.start_stand_in(2)
-            hosts.start_stand_in(3)
+def test_every_command_works_as_shown_and_a_stranger_gets_nothing(hosts: Hosts) -> None:
+    stranger = Stranger(hosts.guest)
+    ports: list[int] = []
+    for section in re.findall(r"(?ms)^## (\d.*?)(?=^## )", PAGE.read_text()):
+        for step in steps(section):
+            hosts.check(step)
+            if step.command.endswith(UNIT):
+                # The node has no quorum yet, and so no users.
+                hosts.guest.wait_until(f"systemctl show -p StatusText {UNIT} | grep 'kvserver waiting'")
+                stranger.assert_gets_nothing([10001])
+                hosts.start_stand_in(2)
+                hosts.start_stand_in(3)
+        if section.startswith("5."):
+            for command in PLANTING:
+                hosts.check(Step("the admin host", f"kvctl {command}", ""))
+            stranger.assert_gets_no_link()
+        ports = PORTS.get(section[0], ports)
+        stranger.assert_gets_nothing(ports, "log in")
 
 
 def test_the_node_and_the_archiver_return_after_a_reboot(hosts: Hosts) -> None:
