@@ -18,6 +18,9 @@ const (
 
 	pollPauseMin = 10 * time.Millisecond
 	pollPauseMax = 250 * time.Millisecond
+
+	overloadPauseMin = 250 * time.Millisecond
+	overloadPauseMax = 8 * time.Second
 )
 
 // A backoff paces the attempts of one request.
@@ -51,6 +54,17 @@ type pollPause struct{ longest time.Duration }
 func (p *pollPause) wait(ctx context.Context) {
 	p.longest = min(max(2*p.longest, pollPauseMin), pollPauseMax)
 	sleep(ctx, p.longest/2+rand.N(p.longest/2))
+}
+
+// waitRefusals paces one waiter while nodes refuse its waits for overload.
+type waitRefusals struct {
+	longest     time.Duration
+	pausedUntil time.Time
+}
+
+func (r *waitRefusals) add(f *failure) {
+	r.longest = min(max(2*r.longest, overloadPauseMin), overloadPauseMax)
+	r.pausedUntil = time.Now().Add(max(r.longest/2+rand.N(r.longest/2), f.retryAfter))
 }
 
 func sleep(ctx context.Context, duration time.Duration) {

@@ -45,6 +45,7 @@ type lockQueue struct {
 	lookAt    time.Time
 	freeAt    *uint64   // the counter's mod revision, if the latest look has found the lock free
 	joinAt    time.Time // the waiter polls until then
+	refusals  waitRefusals
 }
 
 func newLockQueue(clerk *Clerk, key, counter string, period time.Duration) lockQueue {
@@ -191,7 +192,7 @@ func (q *lockQueue) wait(ctx context.Context, holder KeyValue) bool {
 	}
 	ctx, cancel := context.WithDeadline(ctx, q.renewAt)
 	defer cancel()
-	_, err := q.clerk.WaitForChange(ctx, awaited.Key, awaited)
+	_, err := q.clerk.waitForChange(ctx, awaited.Key, awaited, &q.refusals)
 	if err != nil && ctx.Err() == nil && lockMayBlameQueue(err) {
 		q.leave()
 	}

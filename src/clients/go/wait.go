@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"distribkv.example/distribkv/internal/wire"
+	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -23,6 +24,13 @@ const (
 // The wait continues during an outage, and Config.Timeout does not limit it. When ctx ends, the error matches
 // that of ctx. It also matches [ErrUnavailable] or [ErrOverloaded] if a read was still unanswered.
 func (c *Clerk) WaitForChange(ctx context.Context, key string, known KeyValue) (KeyValue, error) {
+	return c.waitForChange(ctx, key, known, &waitRefusals{})
+}
+
+// waitForChange continues the pause of an earlier call with the same refusals.
+func (c *Clerk) waitForChange(
+	ctx context.Context, key string, known KeyValue, refusals *waitRefusals,
+) (KeyValue, error) {
 	// This context omits the deadline of ctx, before which a node would answer with the unchanged key.
 	waiting, cancel := context.WithCancel(c.ctx)
 	defer cancel()
@@ -35,9 +43,10 @@ func (c *Clerk) WaitForChange(ctx context.Context, key string, known KeyValue) (
 		case err == nil && kv.differsFrom(known):
 			return kv, nil
 		case err == nil:
-			if kv, hasChanged := c.sendWaits(waiting, key, known, &poll); hasChanged {
+			if kv, hasChanged := c.sendWaits(waiting, key, known, &poll, refusals); hasChanged {
 				return kv, nil
 			}
+			sleep(waiting, time.Until(refusals.pausedUntil))
 		case !isOutage, ctx.Err() != nil && errors.Is(err, ctx.Err()):
 			return KeyValue{}, err
 		}
@@ -71,13 +80,15 @@ func (kv KeyValue) differsFrom(other KeyValue) bool {
 }
 
 // sendWaits follows a read, and sends one Wait after another. It returns false after any failure.
-func (c *Clerk) sendWaits(ctx context.Context, key string, known KeyValue, poll *pollPause) (KeyValue, bool) {
+func (c *Clerk) sendWaits(
+	ctx context.Context, key string, known KeyValue, poll *pollPause, refusals *waitRefusals,
+) (KeyValue, bool) {
 	t := c.table.Load()
 	body := wire.Message{}.
 		AddText(wire.WaitRequest_Key, key).
 		AddUint(wire.WaitRequest_ModRevision, known.ModRevision).
 		AddUint(wire.WaitRequest_TimeoutMs, milliseconds(waitTimeMax))
-	for !c.waits.isUnserved() {
+	for !c.waits.isUnserved() && !time.Now().Before(refusals.pausedUntil) {
 		route, token, isFound := c.routeWait(ctx, t.shardOf(key))
 		if !isFound || route.cluster != t.cluster {
 			break
@@ -87,6 +98,11 @@ func (c *Clerk) sendWaits(ctx context.Context, key string, known KeyValue, poll 
 		if time.Since(start) >= waitSteadyTime {
 			*poll = pollPause{}
 		}
+		if f != nil && f.code == codes.ResourceExhausted {
+			refusals.add(f)
+			break
+		}
+		*refusals = waitRefusals{}
 		if f != nil {
 			break
 		}

@@ -188,6 +188,29 @@ func TestRefusedWaitsPoll(t *testing.T) {
 	}
 }
 
+func TestOverloadedWaitsBackOff(t *testing.T) {
+	t.Parallel()
+	f, clerk := newFakeWithClerk(t, Config{})
+	f.serveWaits(refuse(codes.ResourceExhausted, wire.Reason_Overloaded))
+	start := time.Now()
+	result := startWait(t.Context(), clerk, "a", KeyValue{})
+	f.awaitWaits(t, 4)
+	want(t, time.Since(start) >= (125+250+500)*time.Millisecond, true)
+	clerk.Close()
+	wantError(t, (<-result).err, ErrClosed)
+}
+
+func TestPauseAfterAnOverloadHasBoundsAndFollowsAHint(t *testing.T) {
+	var r waitRefusals
+	start := time.Now()
+	r.add(&failure{retryAfter: retryAfterMax})
+	want(t, r.pausedUntil.Sub(start) >= retryAfterMax, true)
+	for range 100 {
+		r.add(&failure{})
+	}
+	want(t, r.pausedUntil.Sub(start) >= 4*time.Second && time.Until(r.pausedUntil) <= 8*time.Second, true)
+}
+
 func TestNoWaitFollowsUnimplementedForAWhile(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{})
 	f.serveWaits(refuse(codes.Unimplemented, 0))

@@ -27,7 +27,7 @@ from ._status import operation_error
 from ._threads import GeventReply, Reply, Threads
 from ._timer import ThreadTimer
 from ._types import KeyValue
-from ._waits import State
+from ._waits import Refusals, State
 from ._wire import pb
 
 FORK_CHECK_PAUSE = 1.0
@@ -168,10 +168,12 @@ class BlockingDriver:
         reply: Reply[T] = new_reply()
         return runtime.wait(reply, partial(runtime.start, partial(work, router), reply))
 
-    def wait_for_change(self, key: bytes, known: State, seconds: float) -> KeyValue | None:
+    def wait_for_change(
+        self, key: bytes, known: State, seconds: float, refusals: Refusals | None = None
+    ) -> KeyValue | None:
         runtime, router = self._enter()
         reply: Reply[KeyValue | None] = new_reply()
-        work = partial(router.waits.wait_for_change, key, known, seconds)
+        work = partial(router.waits.wait_for_change, key, known, seconds, refusals)
         cancel = partial(runtime.cancel, reply)
         try:
             return runtime.wait(reply, partial(runtime.start, work, reply))

@@ -15,6 +15,7 @@ from ._blocking import Clerk
 from ._errors import OutcomeUnknownError, OverloadedError, UnavailableError
 from ._timer import Check
 from ._types import Condition, KeyValue, TxnOperation, TxnResult
+from ._waits import Refusals, state_of
 
 Work = Callable[[], Coroutine[object, None, None]]
 
@@ -38,7 +39,8 @@ class Driver(Protocol):
 
     async def first_key(self, prefix: bytes, start: bytes, timeout: float) -> KeyValue | None: ...
 
-    async def wait_for_change(self, key: bytes, known: KeyValue, timeout: float) -> KeyValue | None: ...
+    async def wait_for_change(self, key: bytes, known: KeyValue, timeout: float) -> KeyValue | None:
+        """A pause after a refusal for overload continues in the next call."""
 
     def is_wait_unimplemented(self) -> bool: ...
 
@@ -70,6 +72,7 @@ def finish[T](coroutine: Coroutine[object, None, T]) -> T:
 class ThreadDriver:
     def __init__(self, clerk: Clerk) -> None:
         self._clerk = clerk
+        self._refusals = Refusals()
         # Locked until `wake`. `threading.Event.set` could deadlock in a signal handler.
         self._gate = threading.Lock()
         self._gate.acquire()
@@ -92,7 +95,7 @@ class ThreadDriver:
         return next(self._clerk.scan(prefix, start=start, limit=1, timeout=timeout), None)
 
     async def wait_for_change(self, key: bytes, known: KeyValue, timeout: float) -> KeyValue | None:
-        return self._clerk.wait_for_change(key, known, timeout=timeout)
+        return self._clerk._driver.wait_for_change(key, state_of(known), timeout, self._refusals)
 
     def is_wait_unimplemented(self) -> bool:
         return self._clerk._driver.is_wait_unimplemented()
@@ -142,6 +145,7 @@ class TaskDriver:
 
     def __init__(self, clerk: AsyncClerk) -> None:
         self._clerk = clerk
+        self._refusals = Refusals()
         self._loop = asyncio.get_running_loop()
         self._woken: asyncio.Future[None] = self._loop.create_future()
 
@@ -164,7 +168,8 @@ class TaskDriver:
         return found[0] if found else None
 
     async def wait_for_change(self, key: bytes, known: KeyValue, timeout: float) -> KeyValue | None:
-        return await self._clerk.wait_for_change(key, known, timeout=timeout)
+        waits = self._clerk._driver.router().waits
+        return await waits.wait_for_change(key, state_of(known), timeout, self._refusals)
 
     def is_wait_unimplemented(self) -> bool:
         return self._clerk._driver.router().waits.is_unimplemented()

@@ -5,7 +5,8 @@ Only the read has retries, logs in, and blames nodes. A failed Wait ends at most
 
 import asyncio
 import math
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -18,7 +19,7 @@ from ._cluster import Cluster
 from ._connection import Connection
 from ._errors import OverloadedError, UnavailableError
 from ._network import Metadata, Network, Target
-from ._status import AttemptError
+from ._status import RETRY_AFTER_MAX, AttemptError
 from ._types import KeyValue
 from ._wire import WAIT, pb, slot_of
 
@@ -28,6 +29,8 @@ WAIT_TIME_MAX = 50.0
 CONNECTION_WAITS_MAX = 100
 FIRST_PAUSE = 0.01
 PAUSE_MAX = 0.25
+FIRST_OVERLOAD_PAUSE = 0.25
+OVERLOAD_PAUSE_MAX = 8.0
 # A Wait that has lasted this long resets the pause.
 LONG_WAIT = 1.0
 UNIMPLEMENTED_PAUSE = 10.0
@@ -50,6 +53,22 @@ def state_of(kv: KeyValue | None) -> State:
     if not isinstance(kv, KeyValue | None):
         raise TypeError(f"the known state must be a KeyValue or None, not {type(kv).__name__}")
     return State(kv.mod_revision, kv.value) if kv else State(0, b"")
+
+
+class Refusals:
+    """Paces one waiter while nodes refuse its waits for overload."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        self._longest = FIRST_OVERLOAD_PAUSE
+        self.paused_until = -math.inf
+
+    def add(self, failure: AttemptError) -> None:
+        pause = max(self._longest * random.uniform(0.5, 1), min(failure.retry_after, RETRY_AFTER_MAX))
+        self.paused_until = monotonic() + pause
+        self._longest = min(2 * self._longest, OVERLOAD_PAUSE_MAX)
 
 
 @dataclass(eq=False)
@@ -127,7 +146,7 @@ class Waits:
         self._cluster = cluster
         self._admit = admit
         self._links = Links(cluster, network)
-        self._calls: set[asyncio.Task[pb.GetResponse | None]] = set()
+        self._calls: set[asyncio.Task[Any]] = set()
         self._unimplemented_until = -math.inf
         self._is_closed = False
 
@@ -145,8 +164,11 @@ class Waits:
         self._is_closed = True
         self.restart()
 
-    async def wait_for_change(self, key: bytes, known: State, seconds: float) -> KeyValue | None:
+    async def wait_for_change(
+        self, key: bytes, known: State, seconds: float, refusals: Refusals | None = None
+    ) -> KeyValue | None:
         deadline = monotonic() + seconds
+        refusals = refusals or Refusals()
         pause = FIRST_PAUSE
         while True:
             try:
@@ -159,12 +181,14 @@ class Waits:
                     sent_at = monotonic()
                     if state_of(found) != known or sent_at >= deadline:
                         return found
-                    answer = await self._wait(key, known, deadline)
+                    answer = await self._wait(key, known, deadline, refusals)
                     if monotonic() >= sent_at + LONG_WAIT:
                         pause = FIRST_PAUSE
                     if answer is None:
                         break
                     found = ops.key_value(answer.kv) if answer.HasField("kv") else None
+                if not self._is_closed and (rest := min(refusals.paused_until, deadline) - monotonic()) > 0:
+                    await self._until_restart(_clock.sleep(rest))
             await _clock.sleep(min(pause, deadline - monotonic()))
             pause = min(2 * pause, PAUSE_MAX)
 
@@ -178,29 +202,38 @@ class Waits:
         self._admit(call)
         return future
 
-    async def _wait(self, key: bytes, known: State, deadline: float) -> pb.GetResponse | None:
+    async def _wait(
+        self, key: bytes, known: State, deadline: float, refusals: Refusals
+    ) -> pb.GetResponse | None:
         """Sends one Wait. Returns None after any failure."""
         shard_of_slot = self._cluster.shard_of_slot
         if self._is_closed or self.is_unimplemented() or not shard_of_slot:
+            return None
+        if monotonic() < refusals.paused_until:
             return None
         main = self._cluster.ready_connection(shard_of_slot[slot_of(key)])
         if main is None or main.metadata is None:
             return None
         request = pb.WaitRequest(key=key, mod_revision=known.mod_revision)
         link = self._links.take(main)
+        try:
+            return await self._until_restart(self._send(link, request, main.metadata, deadline, refusals))
+        finally:
+            self._links.give_back(link)
+
+    async def _until_restart[T](self, work: Coroutine[Any, Any, T]) -> T | None:
         # `restart` cancels this task, not the caller's.
-        call = asyncio.create_task(self._send(link, request, main.metadata, deadline))
+        call = asyncio.create_task(work)
         self._calls.add(call)
         try:
             await asyncio.wait([call])
         finally:
             call.cancel()
             self._calls.remove(call)
-            self._links.give_back(link)
         return None if call.cancelled() else call.result()
 
     async def _send(
-        self, link: Link, request: pb.WaitRequest, metadata: Metadata, deadline: float
+        self, link: Link, request: pb.WaitRequest, metadata: Metadata, deadline: float, refusals: Refusals
     ) -> pb.GetResponse | None:
         if link.dial and not link.dial.done():
             await _clock.wait([link.dial], min(deadline - monotonic(), WAIT_TIME_MAX))
@@ -214,11 +247,16 @@ class Waits:
         request.timeout_ms = math.ceil(seconds * 1000)
         timeout = min(seconds + options.timeout, remaining + options.attempt_timeout)
         try:
-            return await link.connection.send(WAIT, request.SerializeToString(), timeout, metadata)
+            answer = await link.connection.send(WAIT, request.SerializeToString(), timeout, metadata)
         except AttemptError as failure:
             _log.retrying(failure, None)
+            answer = None
+            if failure.code == StatusCode.RESOURCE_EXHAUSTED:
+                refusals.add(failure)
+                return None
             if failure.code == StatusCode.UNIMPLEMENTED:
                 self._unimplemented_until = monotonic() + UNIMPLEMENTED_PAUSE
             elif failure.error is UnavailableError:
                 self._links.retire(link)
-            return None
+        refusals.clear()
+        return answer

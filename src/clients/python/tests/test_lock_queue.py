@@ -71,23 +71,24 @@ def test_tasks_are_served_in_order_and_a_cancelled_one_leaves(address, clerk, ke
     assert order == [0, 2, 3, 4] and not entries(clerk, key)
 
 
-def test_a_first_waiter_scans_no_more(clerk, key, patient):
+def test_a_first_waiter_scans_no_more(clerk, key, patient, monkeypatch):
     class Counting(Faulty):
-        scans = waits = 0
+        scans = 0
 
         def scan(self, *arguments, **options):
             self.scans += 1
             return clerk.scan(*arguments, **options)
 
-        def wait_for_change(self, name, *arguments, **options):
-            self.waits += name == key.encode()
-            return clerk.wait_for_change(name, *arguments, **options)
+    def wait_for_change(name, *arguments):
+        awaited.append(name)
+        return original(name, *arguments)
 
-    counting = Counting(clerk)
+    counting, awaited, original = Counting(clerk), [], clerk._driver.wait_for_change
+    monkeypatch.setattr(clerk._driver, "wait_for_change", wait_for_change)
     with ThreadPoolExecutor(1) as pool:
         with acquire(clerk, key):
             waiter = pool.submit(acquire, counting, key)
-            eventually(lambda: counting.waits)
+            eventually(lambda: key.encode() in awaited)
             scans = counting.scans
         waiter.result().release()
     assert counting.scans == scans
@@ -122,7 +123,7 @@ def test_a_permanent_entry_blocks_no_waiter(clerk, key, patient, monkeypatch):
 
         def txn(self, when, then, otherwise, **options):
             result = clerk.txn(when, then, otherwise, **options)
-            if isinstance(then[0], kv.Get):
+            if isinstance(then[-1], kv.Get):
                 reads.append(result.succeeded)
                 if len(reads) <= 3:
                     acquire(clerk, key, wait=0).release()
@@ -173,7 +174,7 @@ def test_a_waiter_polls_if_it_cannot_use_the_queue(address, clerk, key, patient,
             return self.clerk.scan(*arguments, **options)
 
         def txn(self, when, then, otherwise, **options):
-            if len(then) == 3:
+            if isinstance(then[-1], kv.Delete) and len(then) > 1:
                 refuse("claim")
             elif not when and isinstance(then[0], kv.Put):
                 refuse("put")

@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+import time
 from collections import Counter, deque
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -11,7 +12,7 @@ from grpc import StatusCode
 
 import distribkv as kv
 from conftest import PATIENT
-from distribkv import _waits
+from distribkv import _lock_driver, _waits
 from distribkv import _wire as wire
 from distribkv._wire import pb
 from fake import Node, StatusError, ThreadedClerk, both_clerks, hang, refuse, side_by_side, until
@@ -150,6 +151,38 @@ async def test_a_clerk_polls_after_unimplemented(clerk_class):
         await until(lambda: len(node.batches) > 4)
         node.values[b"k"] = b"new"
         assert (await waiter).text == "new" and node.paths.count(wire.WAIT) == 1
+
+
+def overloaded(retry_after_ms):
+    error = pb.Error(reason=pb.REASON_OVERLOADED, retry_after_ms=retry_after_ms)
+    return [refuse(StatusCode.RESOURCE_EXHAUSTED, error.SerializeToString())] * 100
+
+
+@both_clerks
+async def test_refused_waits_back_off_until_the_clerk_is_closed(clerk_class):
+    async with WaitNode() as node, clerk_class(node.address, **PATIENT) as clerk:
+        node.wait_faults += overloaded(0)
+        began = time.monotonic()
+        waiter = asyncio.create_task(clerk.wait_for_change("k", await clerk.get("k")))
+        await until(lambda: node.paths.count(wire.WAIT) >= 4)
+        assert time.monotonic() - began >= 0.125 + 0.25 + 0.5
+        await clerk.close()
+        with pytest.raises(kv.ClosedError):
+            await waiter
+
+
+def test_the_pause_that_a_node_asks_for_outlasts_the_short_waits_of_a_lock():
+    async def main():
+        async with WaitNode() as node, kv.AsyncClerk(node.address, **PATIENT) as clerk:
+            node.wait_faults += overloaded(10_000)
+            driver, known = _lock_driver.TaskDriver(clerk), await clerk.get("k")
+            while wire.WAIT not in node.paths:
+                await driver.wait_for_change(b"k", known, 0.1)
+            for _ in range(4):
+                assert await driver.wait_for_change(b"k", known, 0.1) == known
+            assert node.paths.count(wire.WAIT) == 1
+
+    side_by_side([main()])
 
 
 @both_clerks

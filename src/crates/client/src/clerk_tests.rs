@@ -3,6 +3,7 @@
 pub(crate) mod connections;
 pub(crate) mod contract;
 mod sessions;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -47,7 +47,7 @@ pub(crate) use calls::error_of;
 use state::{Call, DueCalls, Refresh, ShardSession};
 
 /// The longest `retry_after` of a node that is obeyed.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The longest timeout of a call: one day.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 

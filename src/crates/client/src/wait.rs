@@ -9,11 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_lite::future::or;
-use tokio::time::{Instant, sleep};
-use tonic::Code;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Status};
 
 use crate::backoff::Backoff;
-use crate::rpc::{MESSAGE_BYTES_MAX, with_deadline};
+use crate::policy::RETRY_AFTER_MAX;
+use crate::rpc::{MESSAGE_BYTES_MAX, verdict_of, with_deadline};
+use crate::status::Verdict;
 use crate::tracker::lock;
 use crate::transfer::idle_timeout;
 use crate::wire::v1::kv_client::KvClient;
@@ -23,6 +25,7 @@ use crate::{Clerk, Error};
 pub(crate) const PATH: &str = "/distribkv.v1.KV/Wait";
 pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(250);
 const PAUSES: Backoff = Backoff { first: Duration::from_millis(10), most: PAUSE_MAX };
+const OVERLOAD_PAUSES: Backoff = Backoff { first: PAUSE_MAX, most: Duration::from_secs(8) };
 /// The time of one call. nginx ends a silent one after 60 s.
 const PERIOD: Duration = Duration::from_secs(50);
 /// Nodes shorten longer deadlines.
@@ -47,12 +50,13 @@ impl Clerk {
         known: Option<&KeyValue>,
     ) -> Result<v1::GetResponse, Error> {
         let (key, mut pauses) = (Bytes::from(key.into()), Pauses::default());
+        let mut refusals = Refusals::default();
         loop {
             match self.get(key.clone()).await {
                 Ok(read) if differs(&read, known) => return Ok(read),
                 Ok(_) => {
                     let began = Instant::now();
-                    if let Some(read) = self.renew_wait(&key, known).await {
+                    if let Some(read) = self.renew_wait(&key, known, &mut refusals).await {
                         return Ok(read);
                     }
                     if began.elapsed() >= WORKING_TIME {
@@ -78,22 +82,50 @@ impl Clerk {
     }
 
     /// Repeats `KV.Wait` until the key differs. `None`: a call has failed.
-    async fn renew_wait(&self, key: &Bytes, known: Option<&KeyValue>) -> Option<v1::GetResponse> {
+    async fn renew_wait(
+        &self,
+        key: &Bytes,
+        known: Option<&KeyValue>,
+        refusals: &mut Refusals,
+    ) -> Option<v1::GetResponse> {
         loop {
-            let read = self.wait_once(key.clone(), known, PERIOD).await?;
+            let read = self.wait_once(key.clone(), known, PERIOD, refusals).await?;
             if differs(&read, known) {
                 return Some(read);
             }
         }
     }
 
-    /// Makes one call of `KV.Wait`. `None`: it has failed, or was not possible.
+    /// Makes one call of `KV.Wait`. `None`: it has failed, or was not possible. After a refusal for overload,
+    /// it spends up to `time` on the pause, and a later call spends the rest instead of sending.
     pub(crate) async fn wait_once(
         &self,
         key: Bytes,
         known: Option<&KeyValue>,
         time: Duration,
+        refusals: &mut Refusals,
     ) -> Option<v1::GetResponse> {
+        let began = Instant::now();
+        if refusals.paused_until.is_none_or(|until| until <= began) {
+            match self.send_wait(key, known, time).await {
+                Some(Err(status)) if status.code() == Code::ResourceExhausted => refusals.add(&status),
+                answer => {
+                    *refusals = Refusals::default();
+                    return answer?.ok();
+                }
+            }
+        }
+        let _ = timeout_at(refusals.paused_until?.min(began + time), self.closed()).await;
+        None
+    }
+
+    /// `None`: the call was not sent, or has no answer.
+    async fn send_wait(
+        &self,
+        key: Bytes,
+        known: Option<&KeyValue>,
+        time: Duration,
+    ) -> Option<Result<v1::GetResponse, Status>> {
         if self.polls() {
             return None;
         }
@@ -113,15 +145,34 @@ impl Clerk {
             None
         };
         let began = Instant::now();
-        match or(idle_timeout(limit, call), closed).await {
-            Some(Ok(read)) => return Some(read.into_inner()),
+        let answer = or(idle_timeout(limit, call), closed).await;
+        match &answer {
+            Some(Ok(_)) => {}
             Some(Err(status)) if status.code() == Code::Unimplemented => {
                 *lock(&shared.polls_until) = Some(Instant::now() + POLLING_TIME);
             }
             _ if began.elapsed() >= limit => self.channels.drop_wait_link(&address, &link),
             _ => {}
         }
-        None
+        Some(answer?.map(tonic::Response::into_inner))
+    }
+}
+
+/// The latest calls of one waiter that nodes have refused for overload, without another outcome in between.
+#[derive(Default)]
+pub(crate) struct Refusals {
+    count: u32,
+    paused_until: Option<Instant>,
+}
+
+impl Refusals {
+    fn add(&mut self, status: &Status) {
+        let hint = match verdict_of(status) {
+            Verdict::Refused(refusal) => refusal.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX),
+            Verdict::Unknown { .. } | Verdict::Lost { .. } => Duration::ZERO,
+        };
+        self.paused_until = Some(Instant::now() + OVERLOAD_PAUSES.delay(self.count, random()).max(hint));
+        self.count = self.count.saturating_add(1);
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use crate::wait::{PAUSE_MAX, Pauses, random};
+use crate::wait::{PAUSE_MAX, Pauses, Refusals, random};
 use crate::wire::v1::{Condition, KeyValue, Operation, ScanRequest, TxnRequest};
 use crate::{Clerk, Error, ErrorKind, Writes, range_of_prefix};
 
@@ -33,6 +33,7 @@ pub(super) struct Queue {
     entry: Option<Entry>,
     polls_until: Instant,
     has_attempted: bool,
+    refusals: Refusals,
 }
 
 /// Deletes its key in the background when it is dropped, on any thread.
@@ -61,6 +62,7 @@ impl Queue {
             entry: None,
             polls_until: Instant::now(),
             has_attempted: false,
+            refusals: Refusals::default(),
         }
     }
 
@@ -121,7 +123,7 @@ impl Queue {
         }
         let Some(awaited) = awaited else { return Ok(Step::Attempt) };
         let time = renewal_at.saturating_duration_since(Instant::now());
-        let waiting = self.clerk.wait_once(awaited.key.clone(), Some(&awaited), time);
+        let waiting = self.clerk.wait_once(awaited.key.clone(), Some(&awaited), time, &mut self.refusals);
         // A silent node must not delay the renewal.
         Ok(match timeout(time + PAUSE_MAX, waiting).await {
             Ok(Some(read)) if entry.is_first && read.kv.is_none() => Step::Attempt,
