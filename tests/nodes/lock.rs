@@ -14,6 +14,8 @@ use crate::processes::Cluster;
 use crate::processes::wait::{observe, wait_until};
 
 const KEY: &str = "jobs/{7}/lock";
+const COUNTER: &str = "jobs/{7}/lock/.distribkv-lock";
+const OLD_COUNTER: &str = "jobs/{7}/lock/token";
 const STATE: &str = "jobs/{7}/state";
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -66,7 +68,7 @@ async fn holders_exclude_each_other_and_their_tokens_rise() {
 }
 
 async fn queue(clerk: &Clerk) -> usize {
-    let (start, end) = range_of_prefix(format!("{KEY}/token/queue/").as_bytes());
+    let (start, end) = range_of_prefix(format!("{COUNTER}/queue/").as_bytes());
     let keys = clerk.scan(ScanRequest { start, end, ..Default::default() }).next().await.expect("a scan");
     keys.map_or(0, |keys| keys.len())
 }
@@ -101,14 +103,17 @@ async fn waiters_get_the_lock_in_their_order_and_before_its_last_holder() {
 async fn no_key_in_the_queue_and_no_lack_of_its_permission_blocks_the_lock() {
     let (cluster, clerk) = start().await;
     for name in ["ffffffffffffffff-0000000000000000", "0000000000000000-0000000000000000", "-"] {
-        clerk.put(format!("{KEY}/token/queue/{name}"), "").await.expect("it never expires");
+        clerk.put(format!("{COUNTER}/queue/{name}"), "").await.expect("it never expires");
         acquire(&clerk, KEY, HOUR).await.release().await.expect("a release");
     }
     add_users(&cluster).await;
-    let grants = [KEY.to_owned(), format!("{KEY}/token")]
-        .map(|it| format!("role grant-permission app readwrite {it}"));
-    as_root(&cluster, &[&grants[0], &grants[1], "auth enable"]).await;
+    let grant = |access: &str, key: &str| format!("role grant-permission app {access} {key}");
+    as_root(&cluster, &[&grant("readwrite", KEY), &grant("readwrite", COUNTER), "auth enable"]).await;
     let user = connect(&cluster, Some(Credentials::new("app", "app-secret")));
+    // Without the old counter, the token could fall.
+    let refused = in_time("acquiring", user.lock(KEY, HOUR)).await.expect_err("it lacks a permission");
+    assert!(refused.to_string().contains(OLD_COUNTER), "{refused}");
+    as_root(&cluster, &[&grant("read", OLD_COUNTER)]).await;
     let held = acquire(&user, KEY, HOUR).await;
     let (next, released) = futures_lite::future::zip(acquire(&user, KEY, HOUR), held.release()).await;
     assert!(released.is_ok() && next.is_held());
@@ -121,15 +126,50 @@ async fn keys_and_tokens_follow_the_protocol() {
         assert!(matches!(clerk.try_lock(key, ttl).await, Err(LockError::Invalid(_))), "{key} {ttl:?}");
     }
     for stored in ["", "+1", "9999999999999999999"] {
-        clerk.put(format!("{KEY}/token"), stored).await.expect("a put");
+        clerk.put(COUNTER, stored).await.expect("a put");
         let refused = clerk.lock(KEY, HOUR).await;
-        assert!(matches!(refused, Err(LockError::Invalid(text)) if text.contains("reserves")), "{stored}");
+        assert!(matches!(refused, Err(LockError::Invalid(text)) if text.contains("no token")), "{stored}");
     }
     for last in [0, 1_u64 << 50] {
-        let put = clerk.put("plain/token{plain}", last.to_string()).await.expect("a put");
+        let put = clerk.put("plain/.distribkv-lock{plain}", last.to_string()).await.expect("a put");
         let token = acquire(&clerk, "plain", HOUR).await.token();
         assert!(token > last.max(put.header.expect("a header").revision), "{token}");
     }
+    for longest in [format!("{{7}}{}", "k".repeat(4087)), "k".repeat(2044)] {
+        acquire(&clerk, &longest, HOUR).await.release().await.expect("a release");
+    }
+}
+
+#[tokio::test]
+async fn the_old_counter_is_only_read() {
+    let (_cluster, clerk) = start().await;
+    let ignored = ["", "text", "-900000", "+900000", "1152921504606846976", "99999999999999999999"];
+    for (key, old) in [(KEY, OLD_COUNTER), ("plain", "plain/token{plain}")] {
+        let mut last = 0;
+        for stored in ignored.into_iter().chain(["493817", "7", "999999999999999999", "text"]) {
+            clerk.put_with_ttl(old, stored, HOUR).await.expect("a put");
+            let lock = acquire(&clerk, key, HOUR).await;
+            let is_ignored = ignored.contains(&stored);
+            let floor = if is_ignored { last } else { last.max(stored.parse().expect("a number")) };
+            assert!((floor + 1..floor + 1000).contains(&lock.token()), "{stored}: {lock:?}");
+            last = lock.token();
+            lock.release().await.expect("a release");
+            assert_eq!(value(&clerk, old).await, stored);
+            assert!(clerk.get_ttl(old).await.expect("a read").ttl_ms.is_some());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_claim_passes_a_token_that_the_old_counter_gets_after_its_read() {
+    let (_cluster, clerk) = start().await;
+    let mut attempt = Box::pin(clerk.try_lock(KEY, HOUR));
+    assert!(poll_once(&mut attempt).await.is_none());
+    clerk.get(KEY).await.expect("the attempt's read ends meanwhile");
+    clerk.put(OLD_COUNTER, "5000").await.expect("a put");
+    let lock = in_time("acquiring", attempt).await.expect("a lock");
+    assert!(lock.token() > 5000, "{lock:?}");
+    assert_eq!(value(&clerk, COUNTER).await, lock.token().to_string());
 }
 
 #[tokio::test]
@@ -167,7 +207,7 @@ async fn a_holder_has_no_effect_on_its_twin_in_a_wiped_cluster() {
 async fn a_claim_across_a_restore_passes_the_tokens_that_the_backup_lacks() {
     let (mut cluster, clerk) = start().await;
     // As after an import, the tokens are above the revisions.
-    clerk.put(format!("{KEY}/token"), (1_u64 << 50).to_string()).await.expect("a put");
+    clerk.put(COUNTER, (1_u64 << 50).to_string()).await.expect("a put");
     cluster.back_up(1).await;
     let mut waiter = Box::pin(clerk.lock(KEY, HOUR));
     assert!(poll_once(&mut waiter).await.is_none());

@@ -43,8 +43,7 @@ type Lock struct {
 // its last call. An acquired lock does not end with ctx. ttl is how long it outlives its holder: 1 s to 24 h.
 // Waiters get the lock in about the order of their arrival.
 //
-// A lock on KEY reserves the key KEY/token, and all keys below KEY/token/queue/. It overwrites a number in
-// KEY/token, and fails with [ErrNotAnInteger] on another value. Without a tag, that key is KEY/token{KEY}.
+// The lock keeps its token and its queue in keys that begin with KEY/.distribkv-lock.
 func (c *Clerk) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
 	contender := &lockContender{clerk: c, store: c, key: key, ttl: ttl}
 	defer contender.leave()

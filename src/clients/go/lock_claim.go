@@ -16,7 +16,13 @@ import (
 const (
 	lockRetryPause      = 250 * time.Millisecond
 	lockFreeAttemptsMax = 3
-	lockTokenDigitsMax  = 18
+	lockCounterName     = "/.distribkv-lock"
+	lockOldCounterName  = "/token"
+	lockTokenDigitsMax  = 19
+	// lockTokenBitsMax lets tokens fit a signed integer of another store.
+	lockTokenBitsMax = 63
+	// lockOldTokenBitsMax is more than any token of 0.7.0 has, and leaves room for the later tokens.
+	lockOldTokenBitsMax = 60
 	// lockRevisionGapMax is far more than a shard writes during an attempt, and less than a restore skips.
 	lockRevisionGapMax = 1 << 32
 )
@@ -50,10 +56,24 @@ func (c *lockClaim) renew(ctx context.Context, ttl time.Duration) (sentAt time.T
 	return sentAt, isHeld, err
 }
 
-// skip moves the counter beyond the tokens that a restored cluster lacks.
-func (c *lockClaim) skip(ctx context.Context, revisions uint64) error {
-	put := OpPut(c.counter, fmt.Append(nil, c.token+revisions))
-	_, err := c.store.Txn(ctx, Txn{If: []Condition{c.guard()}, Then: []Op{put}})
+// confirmToken raises the token above those that a restore has lost since the read, and the old counter.
+func (c *lockClaim) confirmToken(ctx context.Context, stored Result) error {
+	token := c.token
+	if stored.Revision > c.readAt+lockRevisionGapMax {
+		token += stored.Revision - c.readAt
+	}
+	if old, _ := lockCountOf(stored.Results[0].KV, lockOldTokenBitsMax); old.token >= token {
+		token = old.nextToken(stored.Revision)
+	}
+	if token == c.token {
+		return nil
+	}
+	c.token = token
+	put := OpPut(c.counter, fmt.Append(nil, token))
+	result, err := c.store.Txn(ctx, Txn{If: []Condition{c.guard()}, Then: []Op{put}})
+	if err == nil && !result.Succeeded {
+		return fmt.Errorf("%w: the lock was lost while it was acquired", ErrUnavailable)
+	}
 	return err
 }
 
@@ -78,27 +98,47 @@ func lockMayRetry(err error) bool {
 		errors.Is(err, ErrOutcomeUnknown)
 }
 
-// lockCounter returns the key of the last token. It has the lock's shard, and begins with the lock's key.
-func lockCounter(key string) (string, error) {
-	if _, rest, _ := strings.Cut(key, "{"); strings.Index(rest, "}") > 0 {
-		return key + "/token", nil
+// lockCounters returns the keys of the last token. They have the lock's shard, and begin with the lock's key.
+// The old one is that of the Clerks up to 0.7.0. It may be a key of the program, so it is never written.
+func lockCounters(key string) (counter, oldCounter string, err error) {
+	var tag string
+	if _, rest, _ := strings.Cut(key, "{"); strings.Index(rest, "}") <= 0 {
+		if key == "" || strings.ContainsAny(key, "{}") {
+			return "", "", invalid("the key of a lock must not be empty, and may have braces only with a tag")
+		}
+		tag = "{" + key + "}"
 	}
-	if key == "" || strings.ContainsAny(key, "{}") {
-		return "", invalid("the key of a lock must not be empty, and may have braces only with a tag")
-	}
-	return key + "/token{" + key + "}", nil
+	room := max(keyBytesMax-len(key)-len(tag), len(lockOldCounterName))
+	name := lockCounterName[:min(room, len(lockCounterName))]
+	return key + name + tag, key + lockOldCounterName + tag, nil
 }
 
-func lockNextToken(last KeyValue, revision uint64) (uint64, error) {
-	if !last.Exists() {
-		return revision + 1, nil
+// A lockCount is the state of a counter. The zero value is an absent one.
+type lockCount struct{ token, modRevision uint64 }
+
+// lockCountOf returns the zero value unless the key has a number of at most these bits.
+func lockCountOf(kv KeyValue, bitsMax int) (_ lockCount, isNumber bool) {
+	token, err := strconv.ParseUint(string(kv.Value), 10, bitsMax)
+	if err != nil || len(kv.Value) > lockTokenDigitsMax {
+		return lockCount{}, false
 	}
-	token, err := strconv.ParseUint(string(last.Value), 10, 64)
-	if err != nil || len(last.Value) > lockTokenDigitsMax {
-		const text = "%w: the key %q is reserved for the lock's token, but has another value: rename the lock"
+	return lockCount{token, kv.ModRevision}, true
+}
+
+func (c lockCount) nextToken(revision uint64) uint64 {
+	return max(c.token, c.modRevision) - c.modRevision + revision + 1
+}
+
+func lockNextToken(last, old KeyValue, revision uint64) (uint64, error) {
+	highest, isNumber := lockCountOf(last, lockTokenBitsMax)
+	if last.Exists() && !isNumber {
+		const text = "%w: the lock's counter %q has a value that is no token"
 		return 0, fmt.Errorf(text, ErrNotAnInteger, last.Key)
 	}
-	return max(token, last.ModRevision) - last.ModRevision + revision + 1, nil
+	if count, _ := lockCountOf(old, lockOldTokenBitsMax); count.token > highest.token {
+		highest = count
+	}
+	return highest.nextToken(revision), nil
 }
 
 // A lockContender tries to acquire a lock. Its user has to call leave.
@@ -120,16 +160,16 @@ func (c *lockContender) leave() {
 	}
 }
 
-// counter also validates the arguments of the lock.
-func (c *lockContender) counter() (string, error) {
+// counters also validates the arguments of the lock.
+func (c *lockContender) counters() (counter, oldCounter string, err error) {
 	if c.ttl < time.Second || c.ttl > 24*time.Hour {
-		return "", invalid("the time to live of a lock is %v, but must be 1s to 24h", c.ttl)
+		return "", "", invalid("the time to live of a lock is %v, but must be 1s to 24h", c.ttl)
 	}
-	return lockCounter(c.key)
+	return lockCounters(c.key)
 }
 
 func (c *lockContender) wait(ctx context.Context) (*Lock, error) {
-	counter, err := c.counter()
+	counter, _, err := c.counters()
 	if err != nil {
 		return nil, err
 	}
@@ -193,13 +233,14 @@ func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 		return nil, err
 	case !result.Succeeded:
 		return nil, ErrLockBusy
-	case result.Revision > claim.readAt+lockRevisionGapMax:
+	}
+	err = claim.confirmToken(ctx, result)
+	if err == nil && lockRemaining(sentAt, c.ttl) <= 0 {
+		err = fmt.Errorf("%w: acquiring the lock took longer than its time to live", ErrUnavailable)
+	}
+	if err != nil {
 		c.unsettled = claim
-		restored := fmt.Errorf("%w: the cluster was restored while the lock was acquired", ErrUnavailable)
-		return nil, cmp.Or(claim.skip(ctx, result.Revision-claim.readAt), restored)
-	case lockRemaining(sentAt, c.ttl) <= 0:
-		c.unsettled = claim
-		return nil, fmt.Errorf("%w: acquiring the lock took longer than its time to live", ErrUnavailable)
+		return nil, err
 	}
 	// The claim has deleted the entry.
 	c.queue = lockQueue{}
@@ -208,12 +249,14 @@ func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 
 // prepare returns a claim with the next token and the Txn that stores it, if the lock is free.
 func (c *lockContender) prepare(ctx context.Context) (*lockClaim, Txn, error) {
-	counter, err := c.counter()
+	counter, oldCounter, err := c.counters()
 	if err != nil {
 		return nil, Txn{}, err
 	}
 	read, err := c.store.Txn(ctx, Txn{
-		If: []Condition{Absent(c.key)}, Then: []Op{OpGet(counter)}, Else: []Op{OpGet(c.key)},
+		If:   []Condition{Absent(c.key)},
+		Then: []Op{OpGet(counter), OpGet(oldCounter)},
+		Else: []Op{OpGet(c.key)},
 	})
 	if err != nil {
 		return nil, Txn{}, err
@@ -224,7 +267,7 @@ func (c *lockContender) prepare(ctx context.Context) (*lockClaim, Txn, error) {
 	}
 	c.holder = KeyValue{}
 	last := read.Results[0].KV
-	token, err := lockNextToken(last, read.Revision)
+	token, err := lockNextToken(last, read.Results[1].KV, read.Revision)
 	if err != nil {
 		return nil, Txn{}, err
 	}
@@ -233,8 +276,11 @@ func (c *lockContender) prepare(ctx context.Context) (*lockClaim, Txn, error) {
 		isUnchanged = Value(counter, Equal, last.Value)
 	}
 	value := fmt.Appendf(nil, "%d:%016x", token, rand.Uint64())
+	// A condition on the old counter would starve the lock while a program writes that key.
 	return &lockClaim{c.store, c.key, value, token, counter, read.Revision}, Txn{
-		If:   []Condition{Absent(c.key), isUnchanged},
-		Then: []Op{OpPut(c.key, value, WithTTL(c.ttl)), OpPut(counter, fmt.Append(nil, token))},
+		If: []Condition{Absent(c.key), isUnchanged},
+		Then: []Op{
+			OpGet(oldCounter), OpPut(c.key, value, WithTTL(c.ttl)), OpPut(counter, fmt.Append(nil, token)),
+		},
 	}, nil
 }

@@ -8,9 +8,12 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+	"google.golang.org/grpc/codes"
 )
 
-func (l lockTest) prefix() string { return l.key + "/token/queue/" }
+func (l lockTest) prefix() string { return l.key + "/.distribkv-lock/queue/" }
 
 // entries returns the keys of the queue, from the last waiter to the first.
 func (l lockTest) entries() []string { return keysOf(l.T, l.clerk.ScanPrefix(l.Context(), l.prefix())) }
@@ -73,7 +76,7 @@ func TestLockWaiterFreesItsLostClaimBeforeItsTurn(t *testing.T) {
 
 // queueOf returns the queue of a waiter that has found the lock busy. None of its times ends during a test.
 func (l lockTest) queueOf() *lockQueue {
-	q := newLockQueue(l.clerk, l.key, l.key+"/token", time.Hour)
+	q := newLockQueue(l.clerk, l.key, l.key+lockCounterName, time.Hour)
 	q.wasBusy = true
 	return &q
 }
@@ -152,7 +155,7 @@ func TestLockWaiterPassesOthersOnlyIfTheLockIsUnused(t *testing.T) {
 	q := l.queueOf()
 	look := func() bool { q.lookAt = time.Time{}; return q.isTurn(ctx) }
 	want(t, look(), false)
-	l.do(OpPut(l.key+"/token", []byte("1")))
+	l.do(OpPut(l.key+lockCounterName, []byte("1")))
 	want(t, look(), false)
 	want(t, look(), true)
 }
@@ -189,10 +192,28 @@ func TestLockPollsIfTheClusterLacksWaits(t *testing.T) {
 	wantError(t, <-waiter, nil)
 }
 
+func TestLockWaiterContinuesItsPauseAfterARenewal(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{})
+	f.set("a", "x")
+	f.serveWaits(refuse(codes.ResourceExhausted, wire.Reason_Overloaded))
+	q := newLockQueue(clerk, "a", "a"+lockCounterName, time.Hour)
+	q.isFirst = true
+	wait := func() {
+		q.renewAt = time.Now().Add(50 * time.Millisecond)
+		q.wait(t.Context(), KeyValue{Key: "a", ModRevision: 3, Value: []byte("x")})
+	}
+	eventually(t, func() bool { wait(); return q.refusals.longest > 0 })
+	q.refusals.pausedUntil = time.Now().Add(time.Hour)
+	for range 3 {
+		wait()
+	}
+	want(t, q.refusals.longest, overloadPauseMin)
+}
+
 func TestLockPollsIfItsEntryIsRefused(t *testing.T) {
 	l, ctx := newLockTest(t)
-	// The counter is the longest possible key.
-	l.key += strings.Repeat("k", keyBytesMax-len(l.key+"/token"))
+	// Both counters are as long as a key can be.
+	l.key += strings.Repeat("k", keyBytesMax-len(l.key+lockOldCounterName))
 	lock := l.acquire()
 	waiter := l.startWaiter(ctx, "x")
 	time.Sleep(100 * time.Millisecond)
@@ -205,7 +226,7 @@ func checkLockWithDeniedQueue(t *testing.T, directory string, config Config, end
 	t.Setenv("KVCTL_CACERT", "data/tls/ca.crt")
 	t.Setenv("KVCTL_CERT", "data/tls/client.crt")
 	t.Setenv("KVCTL_KEY", "data/tls/client.key")
-	for _, key := range []string{"{denied}", "{denied}/token", "{denied}/log"} {
+	for _, key := range []string{"{denied}", "{denied}/.distribkv-lock", "{denied}/token", "{denied}/log"} {
 		runConsole(t, directory, "$ kvctl role grant-permission orders readwrite "+key+"\nOK\n")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)

@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -142,18 +144,51 @@ func TestLockKeysAndTokens(t *testing.T) {
 		wantError(t, err, ErrInvalidRequest)
 	}
 	for _, value := range []string{"", "+1", "9999999999999999999"} {
-		l.do(OpPut(l.key+"/token", []byte(value)))
+		l.do(OpPut(l.key+"/.distribkv-lock", []byte(value)))
 		_, err := l.clerk.Lock(ctx, l.key, time.Hour)
 		wantError(t, err, ErrNotAnInteger)
-		wantText(t, err, `/token" is reserved`)
+		wantText(t, err, "no token")
 	}
 	l.key = "locks/a"
 	for _, last := range []uint64{0, 1e15} {
-		revision := l.do(OpPut("locks/a/token{locks/a}", fmt.Append(nil, last))).Revision
+		revision := l.do(OpPut("locks/a/.distribkv-lock{locks/a}", fmt.Append(nil, last))).Revision
 		lock := l.acquire()
 		want(t, lock.Token() > max(last, revision), true)
 		wantError(t, lock.Release(ctx), nil)
 	}
+}
+
+func TestLockOnlyReadsTheOldCounter(t *testing.T) {
+	l, ctx := newLockTest(t)
+	ignored := []string{"", "text", "-900000000", "+900000000", "1152921504606846976", "99999999999999999999"}
+	plain := rand.Text()
+	for key, old := range map[string]string{l.key: l.key + "/token", plain: plain + "/token{" + plain + "}"} {
+		l.key = key
+		var floor uint64
+		for _, value := range append(ignored, "493817000", "7", "999999999999999999", "text") {
+			l.do(OpPut(old, []byte(value), WithTTL(time.Hour)))
+			if number, _ := strconv.ParseUint(value, 10, 64); !slices.Contains(ignored, value) {
+				floor = max(floor, number)
+			}
+			lock := l.acquire()
+			want(t, lock.Token() > floor && lock.Token() < floor+1e8, true)
+			floor = lock.Token()
+			wantError(t, lock.Release(ctx), nil)
+			want(t, string(l.do(OpGet(old)).KV.Value), value)
+			want(t, l.do(OpGetTTL(old)).TTL > 0, true)
+		}
+	}
+}
+
+func TestLockClaimPassesATokenThatTheOldCounterGetsAfterItsRead(t *testing.T) {
+	l, ctx := newLockTest(t)
+	lock, err := l.contender(func(send func() error) error {
+		l.do(OpPut(l.key+"/token", []byte("5000000000")))
+		return send()
+	}).attempt(ctx)
+	wantError(t, err, nil)
+	want(t, lock.Token() > 5e9, true)
+	want(t, string(l.do(OpGet(l.key+"/.distribkv-lock")).KV.Value), fmt.Sprint(lock.Token()))
 }
 
 func TestLockOvertakenClaimTakesANewToken(t *testing.T) {

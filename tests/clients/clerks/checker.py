@@ -16,6 +16,8 @@ UNAUTHENTICATED = "unauthenticated"
 LOCK_LOST = "lock_lost"
 # That of `put_with_ttl` in the workers.
 TTL_SECONDS = 1
+# The names of the Clerks of 0.6.0 begin with this, if they run beside the current ones.
+RELEASED = "released-"
 APPENDS = {"append", "cancelled_append", "txn"}
 
 
@@ -93,21 +95,30 @@ def check_log(appends: list[Call], reads: list[Call]) -> Iterator[str]:
     yield from check_order(counts + [(read, read.result.count(";")) for read in reads])
 
 
+def may_overlook(grant: Call, other: Call) -> bool:
+    """A released Clerk does not notice a turn of a current one between its read and its claim."""
+    is_mixed = grant.client.startswith(RELEASED) and not other.client.startswith(RELEASED)
+    return is_mixed and not other.precedes(grant) and not grant.precedes(other)
+
+
 def lock_violations(history: list[Call], log: str) -> Iterator[str]:
     """Checks the calls on one lock against the final value of its log."""
     grants = [(call, int(call.result)) for call in history if call.operation == "lock" and call.outcome == OK]
     for grant, token in grants:
-        if any(it is not grant and other == token for it, other in grants):
+        twins = [it for it, other in grants if it is not grant and other == token]
+        if any(not may_overlook(grant, it) and not may_overlook(it, grant) for it in twins):
             yield f"a token was granted twice: {grant}"
         if any(it.precedes(grant) and other > token for it, other in grants):
             yield f"a token has fallen: {grant}"
     writes = {call.mark: call for call in history if call.operation.endswith("_append")}
     yield from check_log(list(writes.values()), [Call("test", "get", "", "", math.inf, result=log)])
-    newest = 0
+    earlier: set[int] = set()
     for write in (writes[mark] for mark in marks_of(log) if mark in writes):
         token = int(write.mark.partition("/")[0])
-        newest = max([newest, token, *(other for grant, other in grants if grant.precedes(write))])
-        if token < newest:
+        earlier |= {token, *(other for grant, other in grants if grant.precedes(write))}
+        own = [grant for grant, other in grants if other == token and grant.client == write.client]
+        overlooked = {other for grant in own for it, other in grants if may_overlook(grant, it)}
+        if token < max(earlier - overlooked, default=0):
             yield f"a write under an older token: {write}"
 
 

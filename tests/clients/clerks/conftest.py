@@ -10,8 +10,9 @@ import pytest
 from fleet import Store
 from releases import BEFORE_WAITS
 
+from .checker import RELEASED
 from .cluster import Cluster
-from .worker import RELEASED, Clerks, commands, released_commands
+from .worker import Clerks, commands, released_commands
 
 
 @pytest.fixture

@@ -82,6 +82,15 @@ def test_history_of_a_lock(rules: list[str], history: str, log: str) -> None:
     assert [violation.partition(":")[0] for violation in lock_violations(calls_of(history), log)] == rules
 
 
+@pytest.mark.parametrize("token", ["1", "2"])
+@pytest.mark.parametrize("client", ["A", "released-A"])
+def test_only_a_released_clerk_may_overlook_a_turn_during_its_call(client: str, token: str) -> None:
+    calls = calls_of(f"B:lock - ok 2, {client}:lock - ok {token}, {client}:locked_append {token}/a; ok 1")
+    assert list(lock_violations(calls, f"{token}/a;"))
+    calls[1].started = 0
+    assert bool(list(lock_violations(calls, f"{token}/a;"))) == (client == "A")
+
+
 @pytest.mark.parametrize(("rule", "history"), BROKEN)
 def test_broken_history(rule: str, history: str) -> None:
     assert rule in broken_rules(history)

@@ -16,7 +16,8 @@ from .workload import LONG_TIMEOUT, PAUSE, Workload, calls_of, expect, idle_work
 
 # Only a release frees a lock of this lifetime.
 LIFETIME = 3600
-QUEUE = f"{LOCK}/token/queue/"
+COUNTER = "/.distribkv-lock"
+QUEUE = f"{LOCK}{COUNTER}/queue/"
 # Each waiter tries out of turn every few seconds, and may hit a handover.
 OVERTAKINGS_MAX = 2
 TURNS_MAX = 10
@@ -122,12 +123,12 @@ def serve_after_a_holder(workers: list[Worker], key: str = LOCK) -> None:
 
 
 def test_without_the_permissions_for_the_queue(cluster: Cluster, clerks: Clerks) -> None:
-    """The user has only the two keys of 0.6.0. Then it may also read the queue, but not write it."""
+    """The user has only the lock and its counters. Then it may also read the queue, but not write it."""
     cluster.start_secure()
     kvctl = cluster.nodes[0].kvctl
     kvctl("role", "add", "locker")
-    for key in [LOCK, f"{LOCK}/token"]:
-        kvctl("role", "grant-permission", "locker", "readwrite", key)
+    for access, key in [("readwrite", LOCK), ("readwrite", LOCK + COUNTER), ("read", f"{LOCK}/token")]:
+        kvctl("role", "grant-permission", "locker", access, key)
     kvctl("user", "grant-role", USER, "locker")
     kvctl("user", "revoke-role", USER, "root")
     with launched(cluster, clerks) as workers:
@@ -142,7 +143,7 @@ def test_foreign_keys_in_the_queue(cluster: Cluster, clerks: Clerks) -> None:
     """They never expire. One sorts before all entries and one after them. Two look like entries."""
     cluster.start()
     names = ["!", "notes", f"{0:016x}-{0:016x}", f"{2**64 - 1:016x}-{0:016x}"]
-    foreign = {f"{LOCK}{n}": f"{LOCK}{n}/token/queue/{name}" for n, name in enumerate(names)}
+    foreign = {f"{LOCK}{n}": f"{LOCK}{n}{COUNTER}/queue/{name}" for n, name in enumerate(names)}
     for key in foreign.values():
         cluster.kv("Put", key=key.encode(), value=b"mine")
     with ThreadPoolExecutor(len(foreign)) as threads, idle_workers(cluster, clerks) as workers:

@@ -40,15 +40,13 @@ from time import monotonic
 
 from processes import WAIT_SECONDS, Process, run
 
-from .checker import Call
+from .checker import RELEASED, Call
 
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE.parents[2] / "src" / "clients" / "python"
 MANY_KEYS = 1100
 # The Clerks that use `KV.Exchange`.
 STREAMING = ("rust", "go")
-# The names of the Clerks of 0.6.0 begin with this, if they run beside the current ones.
-RELEASED = "released-"
 
 Clerks = dict[str, list[str]]
 

@@ -20,7 +20,7 @@ class BaseLock:
     @property
     def token(self) -> int:
         """The fencing token, which is higher for each new holder."""
-        return self._holder.claim.token
+        return self._holder.token
 
     @property
     def held(self) -> bool:
@@ -41,7 +41,7 @@ class Lock(BaseLock):
 
     It is not reentrant. A dropped lock stays held, unless a `with` block has entered it.
 
-    A lock on `KEY` reserves the key `KEY/token`, which it overwrites, and all keys below `KEY/token/queue/`.
+    The lock keeps its token and its queue in keys that begin with `KEY/.distribkv-lock`.
     """
 
     @classmethod
@@ -98,7 +98,7 @@ class AsyncLock(BaseLock):
     A cancelled `acquire` or `release` frees the lock. It waits up to 1 s for that, and the rest runs in the
     background.
 
-    A lock on `KEY` reserves the key `KEY/token`, which it overwrites, and all keys below `KEY/token/queue/`.
+    The lock keeps its token and its queue in keys that begin with `KEY/.distribkv-lock`.
     """
 
     def __init__(self, holder: Holder, clerk: AsyncClerk) -> None:

@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from . import _log
 from ._clock import monotonic, wall
@@ -28,14 +29,20 @@ from ._lock_queue import Queue
 from ._operations import seconds_of, to_bytes
 from ._timer import TICK
 from ._types import Condition, Data, Delete, Duration, Get, KeyValue, Put, TxnOperation, TxnResult
-from ._wire import tag_of
+from ._wire import KEY_BYTES_MAX, tag_of
 
 TTL_MIN, TTL_MAX = 1, 86_400
 # The part of the time to live that a holder relies on. The rest covers late timers and a slow clock.
 TRUSTED_PART = 0.95
 FIRST_PAUSE = 0.01
 FREE_ATTEMPTS_MAX = 3
-TOKEN_DIGITS_MAX = 18
+COUNTER_NAME = b"/.distribkv-lock"
+OLD_COUNTER_NAME = b"/token"
+TOKEN_DIGITS_MAX = 19
+# Tokens fit a signed integer of another store.
+TOKEN_BITS_MAX = 63
+# More than any token of 0.7.0 has, and few enough for the later tokens.
+OLD_TOKEN_BITS_MAX = 60
 # Far more than a shard writes during an attempt, and less than a restore skips.
 REVISION_GAP_MAX = 2**32
 
@@ -57,23 +64,44 @@ class Stopwatch:
         return max(monotonic() - self._monotonic, wall() - self._wall)
 
 
-def counter_of(key: bytes) -> bytes:
-    """Returns the key of the last token. It has the shard of the lock, and begins with the lock's key."""
-    if re.match(rb"[^{]*\{[^}]+\}", key):
-        return key + b"/token"
-    if not key or b"{" in key or b"}" in key:
-        raise ValueError("the key of a lock must not be empty, and may have braces only with a tag")
-    return key + b"/token{" + key + b"}"
+def counters_of(key: bytes) -> tuple[bytes, bytes]:
+    """Returns the keys of the last token. They have the shard of the lock, and begin with the lock's key.
+
+    The second is that of the Clerks up to 0.7.0. It may be a key of the program, so it is never written.
+    """
+    tag = b""
+    if not re.match(rb"[^{]*\{[^}]+\}", key):
+        if not key or b"{" in key or b"}" in key:
+            raise ValueError("the key of a lock must not be empty, and may have braces only with a tag")
+        tag = b"{" + key + b"}"
+    room = max(KEY_BYTES_MAX - len(key) - len(tag), len(OLD_COUNTER_NAME))
+    return key + COUNTER_NAME[:room] + tag, key + OLD_COUNTER_NAME + tag
 
 
-def next_token(last: KeyValue | None, revision: int) -> int:
-    if last is None:
-        return revision + 1
-    if not last.value.isdigit() or len(last.value) > TOKEN_DIGITS_MAX:
-        raise NotAnIntegerError(
-            f"{last.key!r} is reserved for the token of a lock, but has another value: rename the lock"
-        )
-    return max(int(last.value) - last.mod_revision, 0) + revision + 1
+class Count(NamedTuple):
+    """The state of a counter. The default is an absent one."""
+
+    token: int = 0
+    mod_revision: int = 0
+
+    def next_token(self, revision: int) -> int:
+        return max(self.token - self.mod_revision, 0) + revision + 1
+
+
+def count_of(found: object, bits_max: int) -> Count | None:
+    """Returns None unless the result of a get is a number of at most these bits."""
+    if not isinstance(found, KeyValue) or len(found.value) > TOKEN_DIGITS_MAX or not found.value.isdigit():
+        return None
+    token = int(found.value)
+    return Count(token, found.mod_revision) if token.bit_length() <= bits_max else None
+
+
+def next_token(last: KeyValue | None, old: object, revision: int) -> int:
+    count = count_of(last, TOKEN_BITS_MAX)
+    if last and not count:
+        raise NotAnIntegerError(f"the lock's counter {last.key!r} has a value that is no token")
+    counts = [count or Count(), count_of(old, OLD_TOKEN_BITS_MAX) or Count()]
+    return max(counts, key=lambda it: it.token).next_token(revision)
 
 
 @dataclass(frozen=True)
@@ -122,7 +150,7 @@ class Contender:
     def __init__(self, driver: Driver, key: Data, ttl: Duration) -> None:
         self._driver = driver
         self._key = to_bytes(key)
-        self._counter = counter_of(self._key)
+        self._counter, self._old_counter = counters_of(self._key)
         self._ttl = seconds_of(ttl)
         if not TTL_MIN <= self._ttl <= TTL_MAX:
             raise ValueError(f"the ttl of a lock must be {TTL_MIN} to {TTL_MAX} seconds, not {ttl}")
@@ -175,32 +203,32 @@ class Contender:
             await self._unsettled.free()
             self._unsettled = None
         key, counter = self._key, self._counter
-        read = await self._driver.txn([Condition.absent(key)], [Get(counter)], [Get(key)])
-        [last] = read.results
+        get_old = Get(self._old_counter)
+        read = await self._driver.txn([Condition.absent(key)], [Get(counter), get_old], [Get(key)])
+        last = read.results[0]
         assert isinstance(last, KeyValue | None), last
         if not read:
             self._busy = last
             raise LockBusyError(f"another holder has the lock {key!r}")
         self._check_process()
-        claim = Claim(self._driver, key, next_token(last, read.revision), self._pid)
+        claim = Claim(self._driver, key, next_token(last, read.results[1], read.revision), self._pid)
         is_unchanged = Condition.value(counter, "==", last.value) if last else Condition.absent(counter)
-        writes: list[TxnOperation] = [Put(key, claim.value, ttl=self._ttl), Put(counter, str(claim.token))]
+        # A condition on the old counter would starve the lock while a program writes that key.
+        then: list[TxnOperation] = [get_old]
+        then += [Put(key, claim.value, ttl=self._ttl), Put(counter, str(claim.token))]
         if queue.entry:
-            writes.append(Delete(queue.entry))
+            then.append(Delete(queue.entry))
         holder = Holder(claim, self._ttl)
         self._unsettled = claim
         try:
-            stored = await self._driver.txn([Condition.absent(key), is_unchanged], writes, [])
+            stored = await self._driver.txn([Condition.absent(key), is_unchanged], then, [])
             if not stored:
                 raise LockBusyError(f"another holder has taken the lock {key!r}")
         except Error as error:
             if not isinstance(error, OutcomeUnknownError):
                 self._unsettled = None
             raise
-        if (gap := stored.revision - read.revision) > REVISION_GAP_MAX:
-            # Moves the counter beyond the tokens that the restored cluster lacks.
-            await self._driver.txn([claim.guard], [Put(counter, str(claim.token + gap))], [])
-            raise UnavailableError(f"the cluster was restored while the lock {key!r} was acquired")
+        holder.token = await self._confirm_token(claim, read.revision, stored)
         if holder.remaining() <= 0:
             raise UnavailableError(f"acquiring the lock {key!r} took longer than its time to live")
         self.holder = holder
@@ -208,12 +236,26 @@ class Contender:
         self._unsettled = queue.entry = None
         return holder
 
+    async def _confirm_token(self, claim: Claim, read_at: int, stored: TxnResult) -> int:
+        """Raises the token above those that a restore has lost since the read, and above the old counter."""
+        token = claim.token
+        if (gap := stored.revision - read_at) > REVISION_GAP_MAX:
+            token += gap
+        old = count_of(stored.results[0], OLD_TOKEN_BITS_MAX)
+        if old and old.token >= token:
+            token = old.next_token(stored.revision)
+        put = Put(self._counter, str(token))
+        if token != claim.token and not await self._driver.txn([claim.guard], [put], []):
+            raise UnavailableError(f"the lock {self._key!r} was lost while it was acquired")
+        return token
+
 
 class Holder:
     """Renews a claim until it is released or lost. Create it before the claim is sent."""
 
     def __init__(self, claim: Claim, ttl: float) -> None:
         self.claim = claim
+        self.token = claim.token
         # A weak reference to the lock, once a `with` block has entered it.
         self.entered: Callable[[], object] | None = None
         # No caller will release the lock. Setting this needs no call, at which a signal handler could raise.

@@ -118,7 +118,7 @@ def test_a_wait_ends_and_a_dropped_lock_stays(clerk, key, clock):
 
 def test_keys_and_arguments(clerk, address, key):
     with acquire(clerk, "plain") as lock:
-        assert clerk.get("plain/token{plain}").text == str(lock.token)
+        assert clerk.get("plain/.distribkv-lock{plain}").text == str(lock.token)
         assert lock.put("{plain}state", "x", ttl=HOUR).version == 1 and clerk.get_ttl("{plain}state").ttl
     for name in ("", "a{", "a}", "{}{a}"):
         pytest.raises(ValueError, acquire, clerk, name)
@@ -127,13 +127,39 @@ def test_keys_and_arguments(clerk, address, key):
     pytest.raises(TypeError, acquire, kv.AsyncClerk(address), key)
     pytest.raises(TypeError, asyncio.run, kv.AsyncLock.acquire(clerk, key))
     for value in ("", "+1", "9" * 19):
-        clerk.put(f"{key}/token", value)
-        pytest.raises(kv.NotAnIntegerError, acquire, clerk, key).match("reserved")
+        clerk.put(f"{key}/.distribkv-lock", value)
+        pytest.raises(kv.NotAnIntegerError, acquire, clerk, key).match("no token")
+    for longest in (key.ljust(4090, "k"), "k" * 2044):
+        acquire(clerk, longest).release()
+
+
+@pytest.mark.parametrize("braces", ["", "{}"])
+def test_the_old_counter_is_only_read(clerk, key, braces):
+    key = "".join(it for it in key if it not in braces)
+    old = f"{key}/token{{{key}}}" if braces else f"{key}/token"
+    ignored = ["", "text", "-900000000", "+900000000", str(2**60), "9" * 5000]
+    floor = 0
+    for value in [*ignored, "493817000", "7", "9" * 18, "text"]:
+        clerk.put(old, value, ttl=HOUR)
+        floor = floor if value in ignored else max(floor, int(value))
+        with acquire(clerk, key) as lock:
+            assert floor < lock.token < floor + 10**8
+            floor = lock.token
+        assert clerk.get(old).text == value and clerk.get_ttl(old).ttl
+
+
+def test_a_claim_passes_a_token_that_the_old_counter_gets_after_its_read(clerk, key):
+    def overtake(send):
+        clerk.put(f"{key}/token", str(10**9))
+        return send()
+
+    with acquire(Faulty(clerk, overtake), key, wait=0) as lock:
+        assert lock.token > 10**9 and clerk.get(f"{key}/.distribkv-lock").text == str(lock.token)
 
 
 def test_a_token_exceeds_the_last_token_and_revision(clerk, key):
     for last in (0, 10**15):
-        revision = clerk.put(f"{key}/token", str(last)).revision
+        revision = clerk.put(f"{key}/.distribkv-lock", str(last)).revision
         with acquire(clerk, key) as lock:
             assert lock.token > max(last, revision)
 

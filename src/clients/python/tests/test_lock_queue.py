@@ -28,7 +28,7 @@ def patient(monkeypatch):
 
 
 def entries(clerk, key):
-    return [found.key.decode().rpartition("/")[2] for found in clerk.scan(f"{key}/token/queue/")]
+    return [found.key.decode().rpartition("/")[2] for found in clerk.scan(f"{key}/.distribkv-lock/queue/")]
 
 
 def test_waiters_are_served_in_order_before_a_holder_that_returns(clerk, key, patient):
@@ -101,13 +101,13 @@ def test_an_expired_entry_returns_and_a_waiter_that_gives_up_deletes_it(clerk, k
         waiter = pool.submit(lambda: acquire(clerk, key).release())
         eventually(lambda: entries(clerk, key))
         [name] = entries(clerk, key)
-        assert clerk.delete(f"{key}/token/queue/{name}", return_previous=True).previous.value == b""
+        assert clerk.delete(f"{key}/.distribkv-lock/queue/{name}", return_previous=True).previous.value == b""
         eventually(lambda: entries(clerk, key) == [name])
     waiter.result()
 
 
 def test_a_dead_waiter_expires_and_a_single_attempt_ignores_it(clerk, key, patient):
-    entry = f"{key}/token/queue/{'f' * 16}-{'0' * 16}"
+    entry = f"{key}/.distribkv-lock/queue/{'f' * 16}-{'0' * 16}"
     clerk.put(entry, "")
     acquire(Faulty(clerk, deliver, deliver, pytest.fail), key, wait=0).release()
     clerk.set_ttl(entry, 0.3)
@@ -130,7 +130,7 @@ def test_a_permanent_entry_blocks_no_waiter(clerk, key, patient, monkeypatch):
             return result
 
     monkeypatch.setattr(_lock_queue, "PROBE_PAUSE", 0.05)
-    clerk.put(f"{key}/token/queue/{'f' * 16}-{'0' * 16}", "")
+    clerk.put(f"{key}/.distribkv-lock/queue/{'f' * 16}-{'0' * 16}", "")
     with acquire(Overtaken(clerk), key, wait=None):
         # The fourth and the fifth read find the same counter. The sixth is that of the attempt.
         assert reads == [True] * 6 and len(entries(clerk, key)) == 1
@@ -140,13 +140,13 @@ def test_a_waiter_returns_to_the_queue(clerk, key, monkeypatch):
     class Cleaning(Faulty):
         def scan(self, *arguments, **options):
             found = list(clerk.scan(*arguments, **options))
-            clerk.delete(f"{key}/token/queue/other")
+            clerk.delete(f"{key}/.distribkv-lock/queue/other")
             return iter(found)
 
     monkeypatch.setattr(_lock_queue, "POLL_TIME", 0.1)
     with ThreadPoolExecutor(1) as pool:
         with acquire(clerk, key):
-            clerk.put(f"{key}/token/queue/other", "")
+            clerk.put(f"{key}/.distribkv-lock/queue/other", "")
             waiter = pool.submit(acquire, Cleaning(clerk), key)
             eventually(lambda: any(name.startswith("f") for name in entries(clerk, key)))
         waiter.result().release()
@@ -154,7 +154,7 @@ def test_a_waiter_returns_to_the_queue(clerk, key, monkeypatch):
 
 @pytest.mark.parametrize("name", ["other", f"{'0' * 16}-{'0' * 16}"])
 def test_a_waiter_polls_beside_a_foreign_key(clerk, key, patient, name):
-    clerk.put(f"{key}/token/queue/{name}", "")
+    clerk.put(f"{key}/.distribkv-lock/queue/{name}", "")
     with acquire(Faulty(clerk, deliver, deliver, pytest.fail), key, wait=None):
         assert entries(clerk, key) == [name]
 

@@ -16,7 +16,14 @@ use crate::wire::v1::{self, Condition, Operation, TxnRequest};
 use crate::{Clerk, Error, Writes, events};
 
 const FREE_ATTEMPTS_MAX: u32 = 3;
-const TOKEN_DIGITS_MAX: usize = 18;
+const KEY_BYTES_MAX: usize = 4096;
+const COUNTER_NAME: &[u8] = b"/.distribkv-lock";
+const OLD_COUNTER_NAME: &[u8] = b"/token";
+const TOKEN_DIGITS_MAX: usize = 19;
+/// Tokens fit a signed integer of another store.
+const TOKEN_BITS_MAX: u32 = 63;
+/// More than any token of 0.7.0 has, and few enough for the later tokens.
+const OLD_TOKEN_BITS_MAX: u32 = 60;
 /// Far more than a shard writes during an attempt, and less than a restore skips.
 const REVISION_GAP_MAX: u64 = 1 << 32;
 
@@ -24,7 +31,9 @@ const REVISION_GAP_MAX: u64 = 1 << 32;
 pub(super) struct Claim {
     clerk: Clerk,
     key: Vec<u8>,
+    counter: Vec<u8>,
     value: String,
+    /// [`Claim::store`] may raise it.
     token: u64,
     /// The revision from which the token was computed.
     read_at: u64,
@@ -44,28 +53,31 @@ impl Claim {
         ttl: Duration,
         entry: Option<Bytes>,
     ) -> Result<(Self, v1::ExpiringTxnRequest), LockError> {
-        let counter = &counter_of(key)?[..];
-        let read = TxnRequest::when([Condition::absent(key)]).then([Operation::get(counter)]);
-        let read = clerk.txn(read).await?;
+        let Counters { counter, old_counter } = Counters::of(key)?;
+        let gets = [Operation::get(&counter[..]), Operation::get(&old_counter[..])];
+        let read = clerk.txn(TxnRequest::when([Condition::absent(key)]).then(gets)).await?;
         if !read.succeeded {
             return Err(LockError::Busy);
         }
-        let last = found(&read);
+        let (last, old) = (found(&read, 0), found(&read, 1));
         let read_at = read.header.unwrap_or_default().revision;
-        let token = next_token(last, read_at)?;
+        let token = next_token(last, old, read_at)?;
         let value = format!("{token}:{:016x}", random());
         let is_unchanged = match last {
-            Some(last) => Condition::value_is(counter, last.value.clone()),
-            None => Condition::absent(counter),
+            Some(last) => Condition::value_is(&counter[..], last.value.clone()),
+            None => Condition::absent(&counter[..]),
         };
+        // A condition on the old counter would starve the lock while a program writes that key.
         let request = TxnRequest::when([Condition::absent(key), is_unchanged])
+            .then([Operation::get(old_counter)])
             .then_put_with_ttl(key, value.as_str(), ttl)
-            .then([Operation::put(counter, token.to_string())])
+            .then([Operation::put(&counter[..], token.to_string())])
             .then(entry.map(Operation::delete));
         let claim = Self {
             // Only a session orders a later write after one with an unknown outcome.
             clerk: clerk.with_writes(Writes::ExactlyOnce),
             key: key.to_vec(),
+            counter,
             value,
             token,
             read_at,
@@ -77,9 +89,10 @@ impl Claim {
         Ok((claim, request))
     }
 
-    pub(super) async fn store(&self, request: v1::ExpiringTxnRequest) -> Result<(), LockError> {
+    /// Returns the holder's token.
+    pub(super) async fn store(&self, request: v1::ExpiringTxnRequest) -> Result<u64, LockError> {
         let refusal = match self.clerk.expiring_txn(request).await {
-            Ok(response) if response.succeeded => return self.check_revision(&response).await,
+            Ok(response) if response.succeeded => return self.confirm_token(&response).await,
             Ok(_) => LockError::Busy,
             Err(error) if error.is_not_executed() => error.into(),
             Err(unknown) => return Err(unknown.into()),
@@ -88,19 +101,22 @@ impl Claim {
         Err(refusal)
     }
 
-    /// Fails if the cluster was restored since the read, and moves the counter beyond the lost tokens.
-    async fn check_revision(&self, stored: &v1::TxnResponse) -> Result<(), LockError> {
-        let gap = stored.header.unwrap_or_default().revision.saturating_sub(self.read_at);
-        if gap <= REVISION_GAP_MAX {
-            return Ok(());
+    /// Raises the token above those that a restore has lost since the read, and above the old counter.
+    async fn confirm_token(&self, stored: &v1::TxnResponse) -> Result<u64, LockError> {
+        let revision = stored.header.unwrap_or_default().revision;
+        let gap = revision.saturating_sub(self.read_at);
+        let mut token = self.token + if gap > REVISION_GAP_MAX { gap } else { 0 };
+        let old = Count::of_old(found(stored, 0));
+        if old.token >= token {
+            token = old.next_token(revision);
         }
-        let put = Operation::put(counter_of(&self.key)?, (self.token + gap).to_string());
-        self.clerk.txn(TxnRequest::when([self.guard()]).then([put])).await?;
-        Err(Error::TryAgain { last: None }.into())
-    }
-
-    pub(super) fn token(&self) -> u64 {
-        self.token
+        if token != self.token {
+            let put = Operation::put(&self.counter[..], token.to_string());
+            if !self.clerk.txn(TxnRequest::when([self.guard()]).then([put])).await?.succeeded {
+                return Err(Error::TryAgain { last: None }.into());
+            }
+        }
+        Ok(token)
     }
 
     pub(super) fn guard(&self) -> Condition {
@@ -131,7 +147,7 @@ impl Claim {
         request.conditions.push(self.guard());
         let mut response = self.clerk.txn(request.otherwise([Operation::get(self.key.clone())])).await?;
         if !response.succeeded {
-            if found(&response).is_none_or(|kv| kv.value != self.value) {
+            if found(&response, 0).is_none_or(|kv| kv.value != self.value) {
                 return Ok(None);
             }
             response.results.clear();
@@ -193,28 +209,69 @@ impl Drop for OwnedClaim {
     }
 }
 
-fn found(response: &v1::TxnResponse) -> Option<&v1::KeyValue> {
-    response.results.first()?.found()
+fn found(response: &v1::TxnResponse, index: usize) -> Option<&v1::KeyValue> {
+    response.results.get(index)?.found()
 }
 
-/// The key of the last token. It has the shard of the lock, and begins with the lock's key.
-pub(super) fn counter_of(key: &[u8]) -> Result<Vec<u8>, LockError> {
-    if tag_of(key) != key {
-        return Ok([key, b"/token"].concat());
-    }
-    if key.is_empty() || key.contains(&b'{') || key.contains(&b'}') {
-        return Err(LockError::Invalid("its key must not be empty, and may have braces only with a tag"));
-    }
-    Ok([key, b"/token{", key, b"}"].concat())
+/// The keys of the last token. They have the shard of the lock, and begin with the lock's key.
+pub(super) struct Counters {
+    pub(super) counter: Vec<u8>,
+    /// That of the Clerks up to 0.7.0. It may be a key of the program, so it is never written.
+    old_counter: Vec<u8>,
 }
 
-fn next_token(last: Option<&v1::KeyValue>, revision: u64) -> Result<u64, LockError> {
-    let Some(last) = last else { return Ok(revision + 1) };
-    let is_plain = last.value.len() <= TOKEN_DIGITS_MAX && last.value.iter().all(u8::is_ascii_digit);
-    match String::from_utf8_lossy(&last.value).parse::<u64>() {
-        Ok(token) if is_plain => Ok(token.saturating_sub(last.mod_revision) + revision + 1),
-        _ => {
-            Err(LockError::Invalid("it reserves the key KEY/token for its token, but that has another value"))
+impl Counters {
+    pub(super) fn of(key: &[u8]) -> Result<Self, LockError> {
+        let tag = if tag_of(key) != key {
+            Vec::new()
+        } else if key.is_empty() || key.contains(&b'{') || key.contains(&b'}') {
+            return Err(LockError::Invalid("its key must not be empty, and may have braces only with a tag"));
+        } else {
+            [b"{", key, b"}"].concat()
+        };
+        let room = KEY_BYTES_MAX.saturating_sub(key.len() + tag.len());
+        let name = &COUNTER_NAME[..room.clamp(OLD_COUNTER_NAME.len(), COUNTER_NAME.len())];
+        Ok(Self { counter: [key, name, &tag].concat(), old_counter: [key, OLD_COUNTER_NAME, &tag].concat() })
+    }
+}
+
+/// The state of a counter. The default is an absent one.
+#[derive(Clone, Copy, Default)]
+struct Count {
+    token: u64,
+    mod_revision: u64,
+}
+
+impl Count {
+    /// `None`: the value is no number of at most these bits.
+    fn parse(kv: &v1::KeyValue, bits_max: u32) -> Option<Self> {
+        if kv.value.len() > TOKEN_DIGITS_MAX || !kv.value.iter().all(u8::is_ascii_digit) {
+            return None;
         }
+        let token: u64 = str::from_utf8(&kv.value).ok()?.parse().ok()?;
+        (token >> bits_max == 0).then_some(Self { token, mod_revision: kv.mod_revision })
     }
+
+    fn of_old(kv: Option<&v1::KeyValue>) -> Self {
+        kv.and_then(|kv| Self::parse(kv, OLD_TOKEN_BITS_MAX)).unwrap_or_default()
+    }
+
+    fn next_token(self, revision: u64) -> u64 {
+        self.token.saturating_sub(self.mod_revision) + revision + 1
+    }
+}
+
+fn next_token(
+    last: Option<&v1::KeyValue>,
+    old: Option<&v1::KeyValue>,
+    revision: u64,
+) -> Result<u64, LockError> {
+    let last = match last {
+        Some(last) => Count::parse(last, TOKEN_BITS_MAX)
+            .ok_or(LockError::Invalid("its counter KEY/.distribkv-lock has a value that is no token"))?,
+        None => Count::default(),
+    };
+    let old = Count::of_old(old);
+    let highest = if old.token > last.token { old } else { last };
+    Ok(highest.next_token(revision))
 }

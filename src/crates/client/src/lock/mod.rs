@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use self::claim::{Claim, OwnedClaim, counter_of};
+use self::claim::{Claim, Counters, OwnedClaim};
 use self::lease::{Lease, Stopwatch};
 use self::queue::Queue;
 use crate::wait::{PAUSE_MAX, Pauses};
@@ -46,8 +46,7 @@ impl Clerk {
     /// Waiters get it in about their order. To limit the wait, drop the future, as
     /// [`tokio::time::timeout`] does.
     ///
-    /// **The lock reserves the key `KEY/token`,** and those below `KEY/token/queue/`. It overwrites a number
-    /// there, and fails for any other value.
+    /// The lock keeps its token and its queue in keys that begin with `KEY/.distribkv-lock`.
     ///
     /// # Errors
     /// [`LockError::Invalid`], or an error that retries do not remove, such as a missing permission.
@@ -57,7 +56,7 @@ impl Clerk {
     pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
         let key = key.into();
         check_ttl(ttl)?;
-        let mut queue = Queue::new(self, &key, &counter_of(&key)?);
+        let mut queue = Queue::new(self, &key, &Counters::of(&key)?.counter);
         let (mut unsettled, mut pauses) = (None, Pauses::default());
         loop {
             // A claim with an unknown outcome may block the lock, so it is settled without a wait.
@@ -117,13 +116,15 @@ async fn attempt(
     let (claim, request) = Claim::prepare(clerk, key, ttl, entry).await?;
     let claim = OwnedClaim::new(claim);
     let lease = Arc::new(Lease::new(ttl, Stopwatch::start(), clerk.shared().clock_steps.clone()));
-    let stored = claim.store(request).await;
-    if stored.is_err() || lease.remaining().is_none() {
-        *unsettled = Some(claim);
-        return stored.and(Err(Error::TryAgain { last: None }.into()));
-    }
+    let token = match claim.store(request).await {
+        Ok(token) if lease.remaining().is_some() => token,
+        stored => {
+            *unsettled = Some(claim);
+            return stored.and(Err(Error::TryAgain { last: None }.into()));
+        }
+    };
     let keeper = tokio::spawn(keep(Arc::clone(&claim), Arc::clone(&lease)));
-    Ok(Lock { claim, lease, keeper })
+    Ok(Lock { claim, token, lease, keeper })
 }
 
 /// An acquired lock. A task renews it until it is lost or released. It is not reentrant.
@@ -132,6 +133,7 @@ async fn attempt(
 #[must_use = "a dropped lock is released"]
 pub struct Lock {
     claim: OwnedClaim,
+    token: u64,
     lease: Arc<Lease>,
     keeper: JoinHandle<()>,
 }
@@ -140,7 +142,7 @@ impl Lock {
     /// The fencing token, which is higher for each new holder.
     #[must_use]
     pub fn token(&self) -> u64 {
-        self.claim.token()
+        self.token
     }
 
     /// A condition that holds until the lock's key expires or is released.
