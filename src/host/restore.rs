@@ -52,6 +52,8 @@ pub mod directory;
 pub mod error;
 #[doc(hidden)]
 pub mod etcd;
+#[doc(hidden)]
+pub mod guards;
 mod import;
 mod new_lane;
 mod plan;

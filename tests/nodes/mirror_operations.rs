@@ -147,12 +147,21 @@ fn in_every_stage() -> Site {
     site
 }
 
+/// Asserts that a restored keyspace refuses writes, and promotes it.
+fn open_fenced(site: &Site, name: &str) {
+    eventually(site, &format!("--keyspace {name} mirror status"), "it was restored");
+    let put = site.exit_of(site.command(&format!("--keyspace {name} --timeout 300ms put early v")));
+    assert_ne!(put.code, Some(0), "{}", put.output);
+    site.run(&format!("--keyspace {name} mirror promote --force"));
+    site.kvctl(&format!("--keyspace {name} get early"), 1, "no such key");
+}
+
 /// Asserts the result of a restore of [`in_every_stage`].
 fn assert_restored(site: &Site, output: &str) {
     assert_has(output, &[&format!("keyspace etcd {LEFT_OUT}"), &format!("keyspace loading {LEFT_OUT}")]);
-    assert_has(output, &["keyspace new was a mirror, and is promoted", "keyspace old was fenced"]);
-    assert_eq!(states(site), "etcd:serving new:serving old:serving");
+    assert_has(output, &["keyspace new is fenced", "keyspace old is fenced"]);
     for name in ["new", "old"] {
+        open_fenced(site, name);
         site.kvctl(&format!("--keyspace {name} get a"), 0, "loaded");
         site.kvctl(&format!("--keyspace {name} get b"), 0, "replayed");
         site.run(&format!("--keyspace {name} put c written"));
@@ -162,13 +171,14 @@ fn assert_restored(site: &Site, output: &str) {
 }
 
 #[test]
-fn a_backup_promotes_its_mirrors_and_names_the_loading_ones() {
+fn a_backup_fences_its_mirrors_and_names_the_loading_ones() {
     let mut site = in_every_stage();
     assert_healthy(&site);
     let output = site.kvctl("backup saved", 0, "ok bytes=");
     assert_has(&output, &[&format!("keyspace etcd {LEFT_OUT}"), &format!("keyspace loading {LEFT_OUT}")]);
     site.kvctl("archive verify saved", 0, "ok ");
     site.kvctl("keyspace restore none saved --from-keyspace loading", 2, "load was not finished");
+    site.kvctl("keyspace restore old saved --replace --yes", 2, "keyspace old is fenced");
     site.run("keyspace restore copy saved --from-keyspace new; --keyspace copy put c written");
     site.kvctl("--keyspace copy get b", 0, "replayed");
 
@@ -243,7 +253,7 @@ fn the_archiver_follows_a_keyspace_to_its_successor_and_back() {
 
 #[test]
 fn the_settings_are_archived_while_etcd_is_fenced() {
-    let site = Site::start(Cluster::new_quick(1));
+    let mut site = Site::start(Cluster::new_quick(1));
     site.run("keyspace create b; --keyspace etcd put k v");
     let runner = follow(&site, "b", "etcd");
     let archiver = site.archiver("--all-keyspaces");
@@ -266,6 +276,11 @@ fn the_settings_are_archived_while_etcd_is_fenced() {
     assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced"]);
     site.wait_until_archived(&["native keys: 1 "]);
     site.kvctl("archive verify archive", 0, "ok ");
+
+    assert_has(&site.restore("--from archive --without-keyspace c"), &["keyspace etcd is fenced"]);
+    site.run("--keyspace b put open v");
+    open_fenced(&site, "etcd");
+    site.kvctl("--keyspace etcd get k", 0, "v");
 }
 
 #[test]

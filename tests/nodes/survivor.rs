@@ -171,7 +171,9 @@ async fn a_running_node_and_wrong_arguments_are_refused() {
 
     lane_files(&from, "manifest-").iter().for_each(|file| fs::remove_file(file).expect("it exists"));
     restore(&cluster, 1, &from, &dir, &[]).await.assert_error(17, &["manifest", "--skip-damaged"]);
-    let skipped = restore(&cluster, 1, &from, &dir, &["--skip-damaged"]).await;
+    let public = restore(&cluster, 1, &from, &dir, &["--skip-damaged"]).await;
+    public.assert_error(2, &["system group has lost data", "--allow-public"]);
+    let skipped = restore(&cluster, 1, &from, &dir, &["--skip-damaged", "--allow-public"]).await;
     assert_has(&skipped.output, "shard 7: all keys are missing");
 }
 

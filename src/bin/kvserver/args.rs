@@ -186,10 +186,16 @@ pub struct RestoreArgs {
     pub key: KeyArgs,
     /// Restore the keyspaces without their ports; the same on all nodes.
     ///
-    /// Use it for a copy on the hosts of the original cluster. Otherwise the copy takes each port as soon as
-    /// the original node restarts, and serves old keys to its clients.
+    /// Use it for a copy on the hosts of the original cluster. Without this flag, a port that is in use ends
+    /// the restore with exit code 2.
     #[arg(long)]
     pub without_ports: bool,
+    /// Restore a source whose access control may be lost; the same on all nodes.
+    ///
+    /// That is a survivor with a damaged system group, or a tenant with users that a version up to 0.7.0 has
+    /// saved. A source that has access control keeps it.
+    #[arg(long)]
+    pub allow_public: bool,
     /// With --from: move the native keys into the number of shards that --shards has; the same on all nodes.
     ///
     /// Keys keep their values, versions and revisions. Without this flag, a source with another number of

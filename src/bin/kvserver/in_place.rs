@@ -5,7 +5,8 @@ use std::path::Path;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{Changes, SourceDirectories};
-use distribkv::host::start::directory::{Content, Convertible};
+use distribkv::host::restore::guards::ClientAddresses;
+use distribkv::host::start::directory::{Content, Convertible, Directory};
 use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
@@ -28,7 +29,7 @@ pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
     let restored = match content {
         Content::Etcd(_, Some(Convertible::Snapshot)) => convert(store, &settings, name, HashCheck::Required),
         Content::Etcd(..) => convert(store, &settings, name, HashCheck::OfEntries),
-        _ => force(store, &settings, name),
+        _ => force(store, &settings, name, ClientAddresses::of(setup)),
     };
     if restored.is_err() {
         // The error of the restore is the one to report.
@@ -43,6 +44,18 @@ pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
     let original = store.join(replacement::ORIGINAL);
     tracing::warn!("the previous files are in {}, which may be deleted", original.display());
     Ok(())
+}
+
+/// Refuses the first start of a restored node while the original has the port of a keyspace. Blocks.
+pub fn check_ports(setup: &Setup, directory: &Directory) -> Result<(), Exit> {
+    let (Some(node), Some(catalog)) = (directory.node(), directory.catalog()) else { return Ok(()) };
+    let identity = &node.identity;
+    let is_new_copy = identity.start_id == 0 && identity.cluster != identity.origin;
+    if !is_new_copy {
+        return Ok(());
+    }
+    let checked = ClientAddresses::of(setup).check_free(catalog.keyspaces());
+    checked.map_err(|error| Exit::Usage(format!("{error}. Nothing was changed")))
 }
 
 /// Refuses a node that `--force-new-cluster` would refuse for a lacking shard. Changes nothing. Blocks.
@@ -75,12 +88,13 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
     Ok(())
 }
 
-fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
+fn force(store: &Path, settings: &Settings, name: &str, addresses: ClientAddresses) -> Result<(), Exit> {
     tracing::warn!("--force-new-cluster: this node leaves its cluster, and continues alone");
     let history = History::of_survivor(store);
     let attempt = history.default_attempt(settings)?;
     let source = SourceDirectories::one(store);
-    let restored = restore::store_survivor(settings, source, attempt, Changes::default())?;
+    let changes = Changes { addresses, ..Changes::default() };
+    let restored = restore::store_survivor(settings, source, attempt, changes)?;
     history.record(settings, attempt);
     // A later conversion has to start above these revisions too. It has no created keyspaces.
     let converted = additional_groups(settings.cluster.shards);

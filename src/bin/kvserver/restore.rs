@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -10,6 +11,7 @@ use std::path::Path;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{Changes, SourceDirectories, SurvivorReport, restore_survivor};
+use distribkv::host::restore::guards::{ClientAddresses, unprotected};
 use distribkv::host::restore::progress::WorkCounter;
 use distribkv::host::restore::report::{DirectoryReport, ShardReport};
 use distribkv::host::restore::{Plan, RestoreError};
@@ -19,7 +21,6 @@ use distribkv_archive::source::spool::SPOOL_FILE;
 use distribkv_archive::source::{Image, Source};
 use distribkv_base::ids::ClusterId;
 use distribkv_cluster::config::Settings;
-use distribkv_cluster::members::Keyspaces;
 use distribkv_cluster::members::placement::FirstRows;
 use distribkv_cluster::place::{GroupKind, system_group};
 use distribkv_env::os::process;
@@ -49,9 +50,11 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
     ".snapshots",
 ];
 
-fn changes_of(args: &RestoreArgs, rows: Option<FirstRows>) -> Changes {
+fn changes_of(args: &RestoreArgs, addresses: ClientAddresses, rows: Option<FirstRows>) -> Changes {
     Changes {
         without_ports: args.without_ports,
+        addresses,
+        allow_public: args.allow_public,
         redistribute: args.redistribute,
         elapsed_ms: args.elapsed,
         rows,
@@ -88,10 +91,12 @@ pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
     if given.origin == Origin::Existing {
         given.origin = Origin::InitialCluster;
     }
-    let settings = setup_of(&given)?.settings;
+    let setup = setup_of(&given)?;
+    let (addresses, settings) = (ClientAddresses::of(&setup), setup.settings);
     // With etcd's flags, a used directory replaces the listed nodes. Its refusal is the one to report.
     let refusal = |text| check_empty(&settings.data_dir()).err().unwrap_or(Exit::Usage(text));
-    let changes = changes_of(args, restore_rows::first_rows(args, &sources, &settings).map_err(refusal)?);
+    let changes =
+        changes_of(args, addresses, restore_rows::first_rows(args, &sources, &settings).map_err(refusal)?);
     follow_parent(&sources)?;
     logging::start(&settings)?;
     // All value files of a group are open at once.
@@ -118,6 +123,11 @@ fn from_source(
         _ => ("archive", History::default()),
     };
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
+    if !args.allow_public && matches!(&image, Image::Snapshot(it) if it.contents.may_have_lost_protection()) {
+        let source =
+            unprotected("it has users, but does not record whether their cluster had access control");
+        return Err(Exit::Restore { from, dir, source });
+    }
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
     if args.dry_run || chosen.is_some() {
@@ -130,14 +140,16 @@ fn from_source(
         cores_of(settings)?;
         // Operators try a source before they remove the old node.
         if let Err(exit) = check_empty(&dir) {
-            output::stderr()
-                .last_line(Event::warn("not_empty", &format!("kvserver restore: warning: {exit}")));
+            warn("not_empty", &exit);
         }
         let plan = plan(&image, settings, attempt, &changes).map_err(|source| Exit::Restore {
             from,
             dir,
             source,
         })?;
+        if let Err(error) = changes.addresses.check_free(plan.keyspaces()) {
+            warn("ports", &error);
+        }
         check_cluster(&changes, plan.cluster())?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
@@ -158,7 +170,11 @@ fn from_source(
     Ok(())
 }
 
-/// Plans a restore, and prints its redistribution, its shards, its expiring keys and its ports.
+fn warn(event: &'static str, text: &dyn Display) {
+    output::stderr().last_line(Event::warn(event, &format!("kvserver restore: warning: {text}")));
+}
+
+/// Plans a restore, and prints its redistribution, its shards and its expiring keys.
 fn plan<'a>(
     image: &'a Image,
     settings: &'a Settings,
@@ -180,14 +196,7 @@ fn plan<'a>(
         restore_rows::print(settings, rows);
     }
     restore_expiry::print(restore_expiry::count(image)?, changes);
-    print_ports(plan.keyspaces());
     Ok(plan)
-}
-
-fn print_ports(keyspaces: &Keyspaces) {
-    if let Some(text) = restore_text::ports(keyspaces) {
-        output::stderr().last_line(Event::warn("ports", &format!("kvserver restore: note: {text}")));
-    }
 }
 
 /// Locks the data directory for a restore. If that fails before it writes, a new directory is removed again.
@@ -217,6 +226,7 @@ pub fn store_image(
         restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
             let (progress, keys) = (start_progress(), restore_text::key_count(&image));
             let plan = plan(&image, settings, attempt, &changes).map_err(failed)?;
+            changes.addresses.check_free(plan.keyspaces()).map_err(failed)?;
             check_cluster(&changes, plan.cluster())?;
             let total = if changes.rows.is_some() { String::new() } else { format!(" of {keys}") };
             let on_keys = |stored| progress.show(|| format!("stored {stored}{total} keys"));
@@ -242,9 +252,6 @@ fn from_directories(settings: &Settings, args: &RestoreArgs, changes: Changes) -
         let history = History::most_used(&histories).expect("--from or --from-data-dir is required");
         let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
         let restored = store_survivor(settings, source, attempt, changes)?;
-        if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
-            print_ports(catalog.keyspaces());
-        }
         if settings.cluster.peers.len() > 1 {
             restore_source::print_flags(None, restored.report.cluster, settings, args);
         }

@@ -78,6 +78,7 @@ pub fn print_flags(chosen: Option<&Chosen>, cluster: ClusterId, settings: &Setti
     let mut flags = Vec::from_iter(chosen.map(|it| it.flags.clone()));
     flags.extend(args.attempt.map(|it| format!("--attempt {it}")));
     flags.extend(args.without_ports.then(|| "--without-ports".into()));
+    flags.extend(args.allow_public.then(|| "--allow-public".into()));
     flags.extend(args.redistribute.then(|| format!("--shards {} --redistribute", settings.cluster.shards)));
     flags.extend(args.replicas.map(|it| format!("--replicas {it}")));
     flags.extend((!args.zones.is_empty()).then(|| format!("--zones {}", args.zones.join(","))));

@@ -108,20 +108,6 @@ pub fn redistribution(image: &Image, shards: u32) -> Option<String> {
         .then(|| format!("{keys} native keys move from {old_shards} to {shards} shards"))
 }
 
-/// The line about the ports that a restore brings back, if there are any.
-pub fn ports(all: &Keyspaces) -> Option<String> {
-    let restored = all.restored_groups().into_values();
-    let ports: Vec<_> =
-        restored.filter_map(|it| Some(format!("{} ({})", it.settings.port?, it.name))).collect();
-    (!ports.is_empty()).then(|| {
-        format!(
-            "the node will listen on these ports, plus its --keyspace-port-offset: {}. If the original \
-             cluster still uses this host, restore with --without-ports instead",
-            ports.join(", ")
-        )
-    })
-}
-
 fn access(policy: &Policy) -> String {
     let mode = if policy.is_enabled() { "on" } else { "off" };
     format!("{} users, {} roles, access control {mode}", policy.users.len(), policy.roles.len())

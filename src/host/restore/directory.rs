@@ -32,7 +32,9 @@ use distribkv_state::expiring::Expiring;
 use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
+use super::guards::{ClientAddresses, check_system_group};
 use super::new_lane::{AHEAD, NewNode, OldPosition, TERMS_AHEAD, create_identity, create_lane};
+use super::plan::fence_text;
 use super::progress::WorkCounter;
 use super::replay::NewShard;
 use super::report::{DirectoryReport, ShardReport};
@@ -47,7 +49,8 @@ use crate::host::open::stable_hash;
 pub struct SourceDirectory {
     /// The directory. No node may run in it.
     pub path: PathBuf,
-    /// Whether to continue without the keys of damaged tables and of lanes without a manifest.
+    /// Whether to continue without the keys of damaged tables and of lanes without a manifest, and without
+    /// access control if that is lost.
     pub skip_damaged: bool,
 }
 
@@ -66,6 +69,10 @@ pub struct SurvivorReport {
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     pub without_ports: bool,
+    /// The ports of the keyspaces must be free there.
+    pub addresses: ClientAddresses,
+    /// Whether it may lack the access control of its source.
+    pub allow_public: bool,
     /// Not for a survivor.
     pub redistribute: bool,
     /// Subtracted from the time to live of each native key.
@@ -89,8 +96,9 @@ pub async fn restore_directory<E: Env>(
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
     let counter = WorkCounter::new(&drop);
+    let changes = Changes { allow_public: from.skip_damaged, ..Changes::default() };
     let from = &SourceDirectories { skip_damaged: from.skip_damaged, ..SourceDirectories::one(&from.path) };
-    Ok(restore_survivor(env, settings, cores, from, attempt, Changes::default(), &counter).await?.report)
+    Ok(restore_survivor(env, settings, cores, from, attempt, changes, &counter).await?.report)
 }
 
 /// Like [`restore_directory`], with changes and progress. The id of the cluster is known only when the lanes
@@ -109,12 +117,16 @@ pub async fn restore_survivor<E: Env>(
     if changes.without_ports {
         survivors.keyspaces.remove_ports();
     }
+    changes.addresses.check_free(&survivors.keyspaces)?;
+    if !changes.allow_public {
+        check_system_group(env, settings, &survivors, counter).await?;
+    }
     let restores = earlier_restores(&survivors)?;
     let node = NewNode::new(settings, cores, changes.rows.as_ref())?;
     let layout = node.layout;
     let created = survivors.keyspaces.restored_groups();
     let (mut shards, mut starts, mut warnings) = (Vec::new(), BTreeMap::new(), Vec::new());
-    let mut expiring = Expiring::default();
+    let (mut expiring, mut has_fence) = (Expiring::default(), false);
     for lane in (0..layout.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivors.shards.get(&shard) else { return Ok(None) };
@@ -125,6 +137,7 @@ pub async fn restore_survivor<E: Env>(
             if stage == Stage::Loading {
                 return Ok(None);
             }
+            has_fence |= stage != Stage::Serving;
             warnings.extend(keyspace.and_then(|it| warning(it, &report, replay.is_closed())));
             // An additional group that has never had a key is left out.
             if additional_groups(layout.shards).contains(&shard)
@@ -150,7 +163,8 @@ pub async fn restore_survivor<E: Env>(
     }
     survivors.keyspaces.omit(|group| !starts.contains_key(&group));
     shards.sort_by_key(|report| report.shard);
-    let cluster = cluster_id(settings, &survivors, &shards, attempt, &changes);
+    let origin = origin_of(settings, &survivors, &shards, attempt, &changes);
+    let cluster = ClusterId(stable_hash(&(origin + fence_text(has_fence))));
     let Survivors { identities, level, keyspaces, origins, mut damages, .. } = survivors;
     damages.append(&mut warnings);
     if changes.cluster.is_none_or(|expected| expected == cluster) {
@@ -200,13 +214,14 @@ fn input_of(ShardSource { base, log, .. }: &ShardSource) -> String {
     text
 }
 
-fn cluster_id(
+/// The input of the cluster id.
+fn origin_of(
     settings: &Settings,
     survivors: &Survivors,
     shards: &[ShardReport],
     attempt: u64,
     changes: &Changes,
-) -> ClusterId {
+) -> String {
     let mut text = settings.cluster.origin();
     for Identity { cluster, node, directory, .. } in &survivors.identities {
         text += &format!(" survivor={}/{}/{}", cluster.0, node.0, directory.0);
@@ -224,5 +239,5 @@ fn cluster_id(
         on_all_nodes.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)),
     );
     text += &String::from_utf8_lossy(&survivors.keyspaces.encode());
-    ClusterId(stable_hash(&text))
+    text
 }

@@ -21,7 +21,7 @@ use crate::host::exit::{Exit, code};
 // `r#source` is no `Error::source`: the message already contains the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The source cannot be read, or is a directory that lacks a shard.
+    /// The source cannot be read, or is a directory that lacks a shard, or needs another flag.
     #[error("{0}")]
     Read(io::Error),
     /// The file is damaged or not a backup.
@@ -77,7 +77,19 @@ pub enum RestoreError {
     InKeyspace { name: String, error: Box<RestoreError> },
 }
 
+/// The cause of [`RestoreError::refused`].
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refusal(String);
+
 impl RestoreError {
+    /// The restore would do harm, and needs another flag.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refused(text: impl Into<String>) -> Self {
+        Self::Read(io::Error::other(Refusal(text.into())))
+    }
+
     /// Adds the name of the keyspace, if the error is about the group of a created one.
     pub(super) fn named(self, group: ShardId, keyspaces: &Keyspaces) -> Self {
         match keyspaces.restored_groups().get(&group) {
@@ -91,6 +103,7 @@ impl RestoreError {
     #[must_use]
     pub fn code(&self) -> i32 {
         match self {
+            Self::Read(error) if error.get_ref().is_some_and(|cause| cause.is::<Refusal>()) => code::USAGE,
             Self::Read(_) | Self::EtcdSnapshot(_) | Self::Write { .. } | Self::Log(_) => code::FAILURE,
             Self::Shards { .. } | Self::NoIdentity => code::USAGE,
             Self::Source(source) => match **source {

@@ -82,9 +82,11 @@ impl<'a, E: Env> Import<'a, E> {
         let config = kv::Config::new(self.shard, kv::Limits::DEFAULT);
         let leases = contents.leases.iter().map(|(lease, ttl)| (*lease, *ttl));
         let refused = |refusal| RestoreError::EtcdSnapshot(format!("its leases: {refusal:?}"));
-        self.state = GroupState::Mvcc(
-            mvcc::MvccState::imported(config, contents.revision, leases).map_err(refused)?.into(),
-        );
+        let mut imported = mvcc::MvccState::imported(config, contents.revision, leases).map_err(refused)?;
+        if contents.is_fenced {
+            imported.fence();
+        }
+        self.state = GroupState::Mvcc(imported.into());
         let mut stored = 0;
         for (number, kv) in (1..).zip(contents.keys(&|offset, length| file.read_at(offset, length))) {
             let GroupState::Mvcc(state) = &mut self.state else { unreachable!("it is a keyspace") };

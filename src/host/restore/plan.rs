@@ -6,9 +6,10 @@ use std::fs::File;
 use std::path::Path;
 
 use distribkv_archive::source::archived::{ArchivedCluster, ArchivedKeyspace};
-use distribkv_archive::source::backup::Backup;
+use distribkv_archive::source::backup::{Backup, mirror_warning};
 use distribkv_archive::source::{BackupFile, Image};
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::level::Level;
 use distribkv_cluster::config::Settings;
 use distribkv_cluster::members::Keyspaces;
@@ -21,6 +22,7 @@ use distribkv_state::engine::RestoredAt;
 use distribkv_state::engine::backup::BackupPart;
 use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::etcd_snapshot::Contents;
+use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
 use super::import::{Import, TERM, policy_entries};
@@ -136,7 +138,7 @@ impl<'a> Plan<'a> {
             tracing::warn!(target: "distribkv::host::restore", "{omission}");
         }
         let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
-        let source = format!("restored_from={}{again}", summary.hash);
+        let source = format!("restored_from={}{again}{}", summary.hash, fence_text(backup.has_fence));
         let mut plan = Self::new(settings, &source, attempt, backup.keyspaces.clone());
         plan.level = backup.is_finalized.into();
         plan.keyspaces.omit(|group| backup.omits(group));
@@ -166,7 +168,9 @@ impl<'a> Plan<'a> {
         settings: &'a Settings,
         attempt: u64,
     ) -> Result<Self, RestoreError> {
-        let source = format!("etcd_snapshot={} attempt={attempt}", hex(&contents.hash));
+        warn_of_fence(DEFAULT_NAME, contents.is_fenced);
+        let fence = fence_text(contents.is_fenced);
+        let source = format!("etcd_snapshot={} attempt={attempt}{fence}", hex(&contents.hash));
         let mut plan = Self::new(settings, &source, attempt, Keyspaces::default());
         // There is no earlier version to return to.
         plan.level = Level::LATEST;
@@ -194,6 +198,7 @@ impl<'a> Plan<'a> {
         let distance = etcd.floor.0 - etcd.revision.0;
         let raised = |number: u64| number.saturating_add(distance).max(etcd.floor.0);
         for (group, keyspace) in &from.groups {
+            warn_of_fence(&keyspace.name, keyspace.is_fenced);
             let revision = keyspace.floor.max(Revision(raised(keyspace.revision.0)));
             let old = OldPosition { revision, ..imported_at(etcd.floor, keyspace.key_count()) };
             plan.groups.insert(*group, (old, Data::Archived(keyspace, &from.values)));
@@ -321,6 +326,17 @@ impl<'a> Plan<'a> {
             }
             Data::EmptyShard => empty().finish(at, 0).await,
         }
+    }
+}
+
+/// The part of a cluster id that separates its nodes from those that were restored without their fences.
+pub(super) fn fence_text(has_fence: bool) -> &'static str {
+    if has_fence { " fenced" } else { "" }
+}
+
+fn warn_of_fence(keyspace: &str, is_fenced: bool) {
+    if is_fenced && let Some(warning) = mirror_warning(keyspace, Stage::Fenced) {
+        tracing::warn!(target: "distribkv::host::restore", "{warning}");
     }
 }
 

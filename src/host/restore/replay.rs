@@ -158,7 +158,9 @@ impl<E: Env> ShardReplay<'_, E> {
     pub(super) fn is_unused(&self) -> bool {
         match self.state() {
             GroupState::Kv(state) => state.revision() == Revision(1),
-            GroupState::Mvcc(state) => state.revision() == Revision(1) && state.leases().next().is_none(),
+            GroupState::Mvcc(state) => {
+                state.revision() == Revision(1) && state.leases().next().is_none() && state.mirror().is_none()
+            }
         }
     }
 

@@ -1,10 +1,12 @@
 //! The users and roles of tenants in snapshots, backups and archives.
 
+use std::fs;
 use std::process::Command;
 
 use super::site::Site;
 use super::source::assert_exit;
 use crate::processes::skip::works_or_skip;
+use crate::processes::tools::fixture;
 use crate::processes::{Cluster, KVCTL};
 
 #[test]
@@ -43,6 +45,52 @@ fn check_full_tenants(others: usize) {
         site.kvctl("keyspace list", 0, "does not count for the user in a");
         site.kvctl(&format!("keyspace restore c {source} --from-keyspace a"), 0, ", c. If it belongs");
     }
+}
+
+#[test]
+fn every_copy_of_a_protected_tenant_is_protected_or_needs_a_flag() {
+    let mut site = Site::start(Cluster::new_quick(1));
+    site.run(
+        "keyspace create a; --keyspace a put k secret; --keyspace a user add eve:pw;
+         --keyspace a user grant-role eve root; user add root:pw; auth enable",
+    );
+    site.user = Some("root:pw");
+    site.run("keyspace backup a a.db; backup all");
+    site.archive("--all-keyspaces", &["keyspace a: 1 keys"]);
+    site.run("--keyspace a user delete eve");
+    let sources = ["a.db", "archive --from-keyspace a", "all --from-keyspace a"];
+    for (number, source) in sources.iter().enumerate() {
+        site.kvctl(&format!("keyspace restore past{number} {source}"), 0, "0 leases, 0 users");
+        site.kvctl(&format!("--user eve:pw --keyspace past{number} get k"), 2, "password");
+    }
+    site.kvctl("keyspace restore asked a.db --with-users", 0, "0 leases, 1 users");
+    site.kvctl("keyspace delete a --yes", 0, "");
+    site.kvctl("keyspace restore a all", 0, "0 leases, 1 users");
+
+    site.user = None;
+    for source in &sources[..2] {
+        site.restore(&format!("--from {source}"));
+        site.kvctl("--keyspace etcd get k", 2, "user");
+        site.kvctl("--user eve:pw --keyspace etcd get k", 0, "secret");
+    }
+    site.run("--user eve:pw auth disable; keyspace create open");
+    for source in sources {
+        for target in ["new", "new --prefix k", "open --replace --yes"] {
+            site.kvctl(&format!("keyspace restore {target} {source}"), 2, "--allow-public");
+        }
+    }
+    assert_eq!(site.keyspace_names(), ["etcd", "open"]);
+    site.run("keyspace restore new a.db --allow-public");
+}
+
+#[test]
+fn the_snapshot_of_a_tenant_of_an_earlier_version_needs_a_flag() {
+    let mut site = Site::start(Cluster::new_quick(1));
+    fs::copy(fixture("tenant-snapshot"), site.cluster.dir().join("old.db")).expect("the fixture exists");
+    site.kvctl("keyspace restore a old.db", 2, "--allow-public");
+    site.destroy();
+    site.assert_creates_nothing("--from old.db", 2, "--allow-public");
+    site.restore("--from old.db --allow-public");
 }
 
 #[test]

@@ -71,7 +71,11 @@ fn three_nodes_return_with_the_changes_after_their_snapshots() {
     let saved = site.exit_of(site.restore_command(1, "--from after --dry-run"));
     assert_has(&saved.output, &expected[1..]);
 
-    site.kvctl("keyspace restore copy archive --from-keyspace blue", 0, "1 keys, 0 leases, 1 users");
+    site.kvctl(
+        "keyspace restore copy archive --from-keyspace blue --with-users",
+        0,
+        "1 keys, 0 leases, 1 users",
+    );
     site.kvctl("--user alice:pw --keyspace copy get k", 0, "blue");
     site.user = None;
     for keyspace in ["etcd", "blue", "copy"] {
@@ -199,7 +203,7 @@ fn the_users_of_a_snapshot_win_if_they_are_newer() {
         fs::copy(&path, other.join(path.strip_prefix(&archive).expect("it is below")))
             .expect("the same timeline");
     }
-    site.kvctl("keyspace restore b other --from-keyspace a", 0, "1 keys, 0 leases, 0 users");
+    site.kvctl("keyspace restore b other --from-keyspace a --with-users", 0, "1 keys, 0 leases, 0 users");
     assert_has(&site.restore("--from other"), &expected);
     site.kvctl("--keyspace a get k", 0, "v");
     site.user = None;

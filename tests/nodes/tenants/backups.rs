@@ -1,6 +1,7 @@
 //! Backups, restores, recovery and inspection of a cluster with created keyspaces.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use distribkv::wire::{etcdserverpb as pb, v1};
@@ -349,7 +350,7 @@ async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_res
 }
 
 #[tokio::test]
-async fn a_restore_lists_its_ports_or_leaves_them_out() {
+async fn a_restore_takes_only_free_ports_or_leaves_them_out() {
     let mut cluster = Cluster::elastic(1).await;
     At(&cluster, 1).create("blue", &["/a"]).await;
     let limits =
@@ -359,16 +360,20 @@ async fn a_restore_lists_its_ports_or_leaves_them_out() {
     let settings_in = async |cluster: &Cluster| {
         At(cluster, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
     };
-    let listed = format!("{} (blue)", settings_in(&cluster).await.port());
+    let port = settings_in(&cluster).await.port();
     let sources = [back_up(&cluster, &[]).await, cluster.node(1).data_dir.clone()];
     for source in &sources {
         refound(&mut cluster, 1);
+        let original = TcpListener::bind(format!("127.0.0.1:{port}")).expect("its node has stopped");
+        let refused = restore(&cluster, 1, source, "--attempt 1").await;
+        refused.assert_error(2, &["keyspace blue, is in use", "--without-ports", "Nothing was restored"]);
+        assert!(!cluster.node(1).data_dir.exists());
+        drop(original);
         let with_ports = restore(&cluster, 1, source, "--attempt 1").await;
-        with_ports.assert_prints(&[&listed, "--without-ports"]);
+        with_ports.assert_prints(&[]);
         fs::remove_dir_all(&cluster.node(1).data_dir).expect("it was restored");
         let without = restore(&cluster, 1, source, "--attempt 1 --without-ports").await;
         without.assert_prints(&[]);
-        assert!(!without.output.contains(&listed), "{}", without.output);
         // Nodes with different catalogs must not form one cluster.
         let id_of = |exit: &Exit| Some(exit.output.split_once("restored: cluster ")?.1[..16].to_owned());
         assert_ne!(id_of(&with_ports), id_of(&without));

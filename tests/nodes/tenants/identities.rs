@@ -60,11 +60,15 @@ async fn a_certificate_counts_in_a_further_keyspace_only_if_an_operator_allows_i
     }
 
     cluster.kvctl("keyspace backup blue blue.db").await.assert_prints(&[]);
-    cluster.kvctl("keyspace restore copy blue.db").await.assert_prints(&["for the user in copy"]);
+    cluster
+        .kvctl("keyspace restore copy blue.db --with-users")
+        .await
+        .assert_prints(&["for the user in copy"]);
     assert_eq!([accepts(&cluster.root(1).naming("copy")).await, accepts(&blue).await], [false, true]);
 
     // A deleted keyspace holds no certificate.
-    for command in ["deny-certificate red holder", "delete blue --yes", "restore again blue.db"] {
+    for command in ["deny-certificate red holder", "delete blue --yes", "restore again blue.db --with-users"]
+    {
         cluster.kvctl(&format!("keyspace {command}")).await.assert_prints(&[]);
     }
     assert!(accepts(&cluster.root(1).naming("again")).await);

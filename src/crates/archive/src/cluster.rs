@@ -114,9 +114,7 @@ impl ClusterPoint {
             point.complete(&Search { store, markers, time }, history, omissions).await?;
         } else {
             point.accounts = record_of(store, &point.etcd, pin).await?;
-            point.warnings.push(format!(
-                "keyspace {keyspace} becomes etcd. Unless it has a user root, access control is off"
-            ));
+            point.warnings.push(format!("keyspace {keyspace} becomes etcd"));
         }
         if let (None, Some(name)) = (&point.native, &omissions.native_backup) {
             let text = format!("--native-backup {name}: this point has no native keys");
@@ -465,7 +463,7 @@ fn without_unused_events(mut point: Point) -> Point {
 /// The users and roles of one keyspace at a point, as a policy for a separate cluster. `None`: only its
 /// snapshot has them.
 pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>, ArchiveError> {
-    Ok(record_of(store, point, None).await?.map(|it| it.policy.restorable_accounts(None)))
+    Ok(record_of(store, point, None).await?.map(|it| it.policy.protected_accounts(None)))
 }
 
 async fn record_of(store: &Store, point: &Point, pin: Option<&Pin>) -> Result<Option<Record>, ArchiveError> {

@@ -66,7 +66,7 @@ impl Record {
             return None;
         }
         let keyspace = self.keyspaces.named(name)?;
-        let policy = self.policy.restorable_accounts(Some(keyspace.id));
+        let policy = self.policy.protected_accounts(Some(keyspace.id));
         let (shards, keyspaces, served) = Default::default();
         Some(Self { timeline, version: self.version, shards, keyspaces, policy, served })
     }

@@ -17,6 +17,7 @@ use crate::error::{ArchiveError, Damage};
 use crate::events::Events;
 use crate::name::{Mark, Name};
 use crate::point::Point;
+use crate::stage::FenceMark;
 use crate::store::{OnProgress, Store};
 use crate::timeline::Timeline;
 
@@ -54,6 +55,7 @@ pub async fn fetch(
     }
     contents.hash.copy_from_slice(hash.finish().as_ref());
     contents.revision = Revision(floor);
+    contents.is_fenced = FenceMark::of(store, &point.timeline.keyspace, point.timeline.id).exists().await?;
     Ok(contents)
 }
 

@@ -10,7 +10,9 @@ use distribkv_state::mvcc::{MirrorStatus, Stage};
 use futures_lite::future::{or, pending};
 use tokio::time::sleep;
 
+use crate::error::ArchiveError;
 use crate::name::TimelineId;
+use crate::store::Store;
 
 /// A read that takes longer may wait for a promotion.
 const READ_PATIENCE: Duration = Duration::from_millis(200);
@@ -32,6 +34,35 @@ impl Mirrored {
             timeline,
             revision: revision.0,
         })
+    }
+}
+
+/// The object that exists while a keyspace with an archived timeline is fenced.
+pub(crate) struct FenceMark<'a> {
+    store: &'a Store,
+    path: String,
+}
+
+impl<'a> FenceMark<'a> {
+    pub(crate) fn of(store: &'a Store, keyspace: &str, timeline: TimelineId) -> Self {
+        Self { store, path: format!("{keyspace}/{timeline}/fenced") }
+    }
+
+    pub(crate) async fn exists(&self) -> Result<bool, ArchiveError> {
+        match self.store.stat(&self.path).await {
+            Err(ArchiveError::NotFound(_)) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    pub(crate) async fn set(&self, is_fenced: bool) -> Result<(), ArchiveError> {
+        match (self.exists().await?, is_fenced) {
+            (false, true) => {
+                self.store.with_key(None).put(&self.path, "a mirror has fenced it\n".into()).await
+            }
+            (true, false) => self.store.delete(std::slice::from_ref(&self.path)).await,
+            _ => Ok(()),
+        }
     }
 }
 

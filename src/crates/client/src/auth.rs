@@ -61,7 +61,7 @@ impl Clerk {
         attempt: impl AsyncFn(&str, &mut AuthService, Duration) -> Result<Response<T>, Error>,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + self.options.timeout;
-        if self.channels.security.keyspace().is_some() {
+        if self.channels.security.names_keyspace() {
             // An unknown name fails here, instead of at the deadline.
             self.keyspace().reach().await?;
         }

@@ -133,7 +133,8 @@ impl Channels {
             entries.insert(address.clone(), Entry::new(address, Origin::Configured, &security, &common)?);
         }
         let links = entries.values().map(|entry| Arc::clone(&entry.link)).collect();
-        let gate = Arc::new(Gate::new(links, Arc::clone(&common.home), identify_timeout));
+        let home = Arc::clone(&common.home);
+        let gate = Arc::new(Gate::new(links, home, identify_timeout, security.names_default_keyspace()));
         Ok(Self { common, security, gate, by_address: Mutex::new(entries) })
     }
 

@@ -21,6 +21,7 @@ use crate::error::Reason;
 use crate::events;
 use crate::identity::{Home, Identity, Instance, Origin, Rejection};
 use crate::link::Link;
+use crate::preamble::refuse_created;
 use crate::replay::Recorder;
 use crate::rpc::verdict_of;
 use crate::status::{TRAILER, Verdict};
@@ -52,14 +53,22 @@ pub(crate) struct Gate {
     home: Arc<Mutex<Home>>,
     endpoints: Vec<Arc<Link>>,
     identify_timeout: Duration,
+    /// Whether only the keyspace `etcd` may get requests.
+    needs_default_keyspace: bool,
     started_at: Instant,
     /// The end of the latest survey. A running survey holds the lock.
     surveyed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 impl Gate {
-    pub(crate) fn new(endpoints: Vec<Arc<Link>>, home: Arc<Mutex<Home>>, identify_timeout: Duration) -> Self {
-        Self { home, endpoints, identify_timeout, started_at: Instant::now(), surveyed_at: Arc::default() }
+    pub(crate) fn new(
+        endpoints: Vec<Arc<Link>>,
+        home: Arc<Mutex<Home>>,
+        identify_timeout: Duration,
+        needs_default_keyspace: bool,
+    ) -> Self {
+        let (started_at, surveyed_at) = (Instant::now(), Arc::default());
+        Self { home, endpoints, identify_timeout, needs_default_keyspace, started_at, surveyed_at }
     }
 
     pub(crate) fn home(&self) -> MutexGuard<'_, Home> {
@@ -164,6 +173,12 @@ impl Gate {
         connection: &Arc<Connection>,
     ) -> Result<Option<Identity>, StdError> {
         let mut identity = self.identity_of(link, connection).await?;
+        if self.needs_default_keyspace
+            && let Err(refusal) = refuse_created(identity)
+        {
+            link.discard(connection);
+            return Err(ConnectError(refusal.into()).into());
+        }
         if self.home().check(link.origin, identity).is_err() {
             self.survey().await;
             identity = self.identity_of(link, connection).await?;

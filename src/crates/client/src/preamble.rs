@@ -7,6 +7,8 @@ use distribkv_base::keyspace::preamble;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tonic::Status;
 
+use crate::identity::Identity;
+
 /// Why a server does not serve a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SelectionError {
@@ -36,6 +38,15 @@ pub(crate) async fn select(io: &mut (impl AsyncRead + AsyncWrite + Unpin), name:
         Ok(_) | Err(_) => SelectionError::Unsupported(name.into()),
     };
     Err(io::Error::new(io::ErrorKind::NotFound, error))
+}
+
+/// Fails if a connection that was meant for `etcd` has reached a created keyspace.
+pub(crate) fn refuse_created(server: Option<Identity>) -> io::Result<()> {
+    if let Some(Identity { keyspace: Some((_, 1..)), .. }) = server {
+        let error = SelectionError::Refused("this endpoint belongs to another keyspace".into());
+        return Err(io::Error::new(io::ErrorKind::NotFound, error));
+    }
+    Ok(())
 }
 
 async fn read_reason(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {

@@ -6,6 +6,7 @@ use distribkv_base::input::address::are_same;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use tokio::net::TcpStream;
 
+use crate::identify::{Ask, identify};
 use crate::login::Credentials;
 use crate::preamble;
 use crate::tls::{ClientTls, Files, Opening, Stream, TlsError};
@@ -54,11 +55,11 @@ impl Security {
     /// Selects an etcd keyspace for all connections. They reach only its keys, leases and users, and refuse
     /// the native API. If no node has the keyspace, calls fail with the reason.
     ///
-    /// The name `etcd` is the default, and works with any server. It leaves the choice to the endpoints: the
-    /// port or the TLS server name of a created keyspace still selects that one.
+    /// The name `etcd` works with any server. An endpoint whose port or TLS server name belongs to another
+    /// keyspace gets no calls. Without a name, the endpoints decide.
     #[must_use]
     pub fn with_keyspace(mut self, name: impl Into<String>) -> Self {
-        self.keyspace = Some(name.into()).filter(|name| name != DEFAULT_NAME);
+        self.keyspace = Some(name.into());
         self
     }
 
@@ -78,7 +79,27 @@ impl Security {
     /// The created keyspace that connections select by name.
     #[must_use]
     pub fn keyspace(&self) -> Option<&str> {
-        self.keyspace.as_deref()
+        self.keyspace.as_deref().filter(|name| *name != DEFAULT_NAME)
+    }
+
+    pub(super) fn names_keyspace(&self) -> bool {
+        self.keyspace.is_some()
+    }
+
+    /// Whether `etcd` is selected by name. That sends no preamble, so the client checks the server's identity.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_default_keyspace(&self) -> bool {
+        self.keyspace.as_deref() == Some(DEFAULT_NAME)
+    }
+
+    /// Completes [`Self::negotiate`] on a connection that no Clerk owns, with the same errors.
+    #[doc(hidden)]
+    pub async fn confirm_keyspace(&self, server: &mut impl Ask) -> io::Result<()> {
+        if !self.names_default_keyspace() {
+            return Ok(());
+        }
+        preamble::refuse_created(identify(server).await.map_err(io::Error::other)?)
     }
 
     /// Whether connections use TLS.
@@ -93,10 +114,10 @@ impl Security {
     pub async fn negotiate(&self, tcp: TcpStream, address: &str) -> io::Result<Stream<TcpStream>> {
         let mut stream = match self.tls.clone().transpose()? {
             None => Stream::plain(tcp),
-            Some(tls) if self.keyspace.is_some() => tls.connect_as(Opening::Preamble, tcp, address).await?,
+            Some(tls) if self.keyspace().is_some() => tls.connect_as(Opening::Preamble, tcp, address).await?,
             Some(tls) => tls.connect(tcp, address).await?,
         };
-        if let Some(name) = &self.keyspace {
+        if let Some(name) = self.keyspace() {
             preamble::select(&mut stream, name).await?;
         }
         Ok(stream)

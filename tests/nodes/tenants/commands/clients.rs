@@ -20,7 +20,19 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     wait_until("a put", async || by_name(&kvctl, "a").put("k", "own").await).await;
     let at_port = Kvctl(format!("127.0.0.1:{port}"));
     at_port.assert_fails("--keyspace b get k", 2, "belongs to another keyspace");
-    at_port.assert_fails("keyspace backup etcd missing/file", 2, "belongs to another keyspace");
+    let file = cluster.dir().join("saved").display().to_string();
+    for line in [
+        "--keyspace etcd delete --prefix k",
+        "--keyspace etcd compact 2",
+        "--keyspace native user add alice:pw",
+        &format!("keyspace backup etcd {file}"),
+        &format!("archive run {file}.archive"),
+    ] {
+        at_port.assert_fails(line, 2, "belongs to another keyspace");
+    }
+    let mut load = Command::new(&*LOADGEN);
+    load.args(["--endpoints", &at_port.0, "--keyspace=etcd", "--load", "--keys=1"]);
+    Process::run(load).await.assert_error(2, &["belongs to another keyspace"]);
     at_port.assert_fails("put k native", 2, "concerns the whole cluster");
     let unknown = by_name(&kvctl, "b").put("k", "v").await;
     assert!(

@@ -10,7 +10,7 @@ use super::session::{CATCH_UP_TIMEOUT, Continuity, MARK_INTERVAL, Session};
 use super::shared::{Archiver, Followed};
 use super::uploader::upload_batches;
 use crate::name::Mark;
-use crate::stage::Mirrored;
+use crate::stage::{FenceMark, Mirrored};
 use crate::timeline::timelines_in;
 
 /// Returns when the keyspace may serve clients. `is_complete`: the archive has all writes of its clients.
@@ -20,6 +20,10 @@ pub async fn pause(
     mirrored: Mirrored,
     is_complete: bool,
 ) -> Result<(), End> {
+    let is_archived = timelines_in(&archiver.store, &source.name).await?.contains(&mirrored.timeline);
+    if is_archived && mirrored.is_fenced {
+        FenceMark::of(&archiver.store, &source.name, mirrored.timeline).set(true).await?;
+    }
     // The archive has none of the keys that a mirror loads.
     source.has_point.update(|it| it && mirrored.is_fenced);
     if !source.is_paused.replace(true) {
@@ -30,9 +34,7 @@ pub async fn pause(
         }
     }
     // The records of `etcd` list the other keyspaces, and the newest point of the cluster must not miss one.
-    if source.name != DEFAULT_NAME
-        || !timelines_in(&archiver.store, DEFAULT_NAME).await?.contains(&mirrored.timeline)
-    {
+    if source.name != DEFAULT_NAME || !is_archived {
         return wait(archiver, source, None, is_complete).await;
     }
     let now = Mark { revision: mirrored.revision, time: archiver.now() };

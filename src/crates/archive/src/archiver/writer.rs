@@ -22,7 +22,7 @@ use crate::follow::received::{Fingerprint, Overlap};
 use crate::history::History;
 use crate::marker::Markers;
 use crate::name::{Mark, TimelineId};
-use crate::stage::Mirrored;
+use crate::stage::{FenceMark, Mirrored};
 use crate::timeline::{Listing, Timeline};
 use crate::{ArchiveError, Damage};
 
@@ -84,6 +84,7 @@ async fn start<'a>(
     gap: Option<(TimelineId, u64)>,
 ) -> Result<(Session<'a>, Overlap), End> {
     let (timeline, revision) = source.revision().await?;
+    FenceMark::of(&archiver.store, &source.name, timeline).set(false).await?;
     if source.is_paused.take() {
         source.log("it serves clients now");
     }

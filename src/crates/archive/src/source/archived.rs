@@ -61,6 +61,7 @@ pub struct ArchivedKeyspace {
     pub revision: Revision,
     /// Above all revisions that the archive has of this name.
     pub floor: Revision,
+    pub is_fenced: bool,
     leases: BTreeMap<LeaseId, u64>,
     keys: Packed,
 }
@@ -89,6 +90,7 @@ impl ArchivedKeyspace {
     /// Finds its keys in [`ArchivedCluster::values`].
     pub fn contents(&self, values: &File) -> io::Result<Contents> {
         let mut contents = Contents::without_keys(self.floor, self.leases.clone());
+        contents.is_fenced = self.is_fenced;
         self.keys.add_to(&mut contents, values).map(|()| contents)
     }
 }
@@ -131,11 +133,14 @@ impl ArchivedCluster {
             let snapshot = Snapshot { file, contents };
             let keys = pack(&snapshot, &values, on_progress)?;
             hash.update(&snapshot.contents.hash);
-            let Contents { revision: floor, leases, policy: accounts, .. } = snapshot.contents;
+            let Contents { revision: floor, leases, policy: accounts, is_fenced, .. } = snapshot.contents;
+            if is_fenced {
+                hash.update(b"fenced");
+            }
             adopt_if_newer(&mut policy, id, accounts);
             groups.insert(
                 group,
-                ArchivedKeyspace { name, revision: Revision(point.revision), floor, leases, keys },
+                ArchivedKeyspace { name, revision: Revision(point.revision), floor, is_fenced, leases, keys },
             );
         }
         policy.divide_if_large();

@@ -28,6 +28,8 @@ pub struct Backup {
     pub keyspaces: Keyspaces,
     /// The [warnings](mirror_warning) about its mirrors, once it is verified.
     pub warnings: Vec<String>,
+    /// Whether a restore fences any of its keyspaces, once it is verified.
+    pub has_fence: bool,
     pub is_finalized: bool,
     /// The native shards whose tables were checksummed, but not copied to the file. The offsets in `summary`
     /// are those of that file.
@@ -40,8 +42,9 @@ pub fn mirror_warning(name: &str, stage: Stage) -> Option<String> {
     let effect = match stage {
         Stage::Serving => return None,
         Stage::Loading => "is left out, because it was a mirror whose load was not finished",
-        Stage::Fenced => "was fenced, and is restored as a writable keyspace: its successor may serve too",
-        _ => "was a mirror, and is promoted by the restore: its source may serve too",
+        _ => {
+            "is fenced, because the other side of its mirror may serve; `kvctl mirror promote --force` opens it"
+        }
     };
     Some(format!("keyspace {name} {effect}"))
 }
@@ -64,7 +67,7 @@ impl Backup {
         from: &dyn BackupFile,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, BackupFault> {
-        let mut warnings = Vec::new();
+        let (mut warnings, mut has_fence) = (Vec::new(), false);
         let (created, count) = (self.keyspaces.restored_groups(), self.stored_parts().count());
         for (number, part) in self.stored_parts().enumerate() {
             on_progress(&|| format!("verified the tables of {number} of {count} groups"));
@@ -74,8 +77,9 @@ impl Backup {
                 None => fault,
             })?;
             warnings.extend(mirror_warning(name.unwrap_or(DEFAULT_NAME), stage));
+            has_fence |= !matches!(stage, Stage::Serving | Stage::Loading);
         }
-        Ok(Self { warnings, ..self })
+        Ok(Self { warnings, has_fence, ..self })
     }
 
     /// The parts that are not skipped.
@@ -124,7 +128,7 @@ impl Backup {
                 missing += skipped_bytes(part);
             }
         }
-        Ok(Self { summary, keyspaces, warnings: Vec::new(), is_finalized, skipped })
+        Ok(Self { summary, keyspaces, warnings: Vec::new(), has_fence: false, is_finalized, skipped })
     }
 
     #[must_use]
@@ -203,7 +207,7 @@ impl Backup {
         if contents.key_count() != part.keys {
             return Err(failed(BackupFault::WrongTable(part.shard)));
         }
-        contents.policy = self.policy(from).map_err(failed)?.restorable_accounts(keyspace.map(|it| it.id));
+        contents.policy = self.policy(from).map_err(failed)?.protected_accounts(keyspace.map(|it| it.id));
         Ok(Snapshot { file: spool, contents })
     }
 }

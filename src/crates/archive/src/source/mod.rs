@@ -178,7 +178,7 @@ impl Source {
         } else {
             chosen.others = keyspaces_in(store).await?;
             chosen.others.retain(|name| *name != etcd.timeline.keyspace && name != DEFAULT_NAME);
-            let users = point.accounts.as_ref().map(|it| it.policy.restorable_accounts(None));
+            let users = point.accounts.as_ref().map(|it| it.policy.protected_accounts(None));
             Image::Snapshot(
                 fetch_keyspace(store, etcd, users, floor_of(etcd), dir, on_progress).await?.into(),
             )
@@ -186,13 +186,13 @@ impl Source {
         Ok((image, Some(chosen)))
     }
 
-    /// Reads the keys, leases and users of one keyspace.
+    /// Reads the keys, leases and users of one keyspace. Returns its name too, unless the source has none.
     pub async fn keyspace(
         &self,
         target: &Target,
         wanted: Wanted<'_>,
         on_progress: OnProgress<'_>,
-    ) -> Result<Snapshot, SourceError> {
+    ) -> Result<(Snapshot, Option<String>), SourceError> {
         let Wanted { name, takes_only_one, needs_users } = wanted;
         let (dir, note) = (self.options.spool_dir.as_deref(), self.options.note);
         let of_archives = Target { from_keyspace: None, ..target.clone() };
@@ -203,18 +203,22 @@ impl Source {
                 if let Some(warning) = &point.warning {
                     note(format!("warning: {warning}"));
                 }
+                let name = Some(point.timeline.keyspace.clone());
                 if needs_users {
                     let users = accounts_at(store, &point).await?;
-                    return Ok(fetch_keyspace(store, &point, users, point.newest, dir, on_progress).await?);
+                    return Ok((
+                        fetch_keyspace(store, &point, users, point.newest, dir, on_progress).await?,
+                        name,
+                    ));
                 }
                 let file = spool::create(dir)?;
                 let mut contents = fetch(store, &point, point.newest, &file, on_progress).await?;
                 contents.policy = Policy::default();
-                Ok(Snapshot { file, contents })
+                Ok((Snapshot { file, contents }, name))
             }
             Found::File(plain) if has_snapshot(&plain.file) => {
                 target.refuse_for_file()?;
-                self.snapshot(plain.file, on_progress)
+                Ok((self.snapshot(plain.file, on_progress)?, None))
             }
             Found::File(plain) => {
                 let (file, backup) = plain.backup(on_progress).map_err(|it| it.of(&self.name))?;
@@ -223,7 +227,8 @@ impl Source {
                 let name =
                     name.map_err(|reason| ArchiveError::no_point(format!("{} {reason}", self.name)))?;
                 note(format!("restoring keyspace {name} of the backup of {}", backup.time()));
-                backup.extract(&file, &self.name, name, spool::create(dir)?, on_progress)
+                let snapshot = backup.extract(&file, &self.name, name, spool::create(dir)?, on_progress)?;
+                Ok((snapshot, Some(name.into())))
             }
         }
     }

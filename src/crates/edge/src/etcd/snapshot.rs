@@ -142,7 +142,7 @@ async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Polic
     let policy =
         newest.or_else(|| node.policy()).ok_or_else(|| of_access(AccessError::UnknownPolicy))?.policy;
     let is_foreign = scope.store().planted().is(PlantedBug::SnapshotHasForeignUsers);
-    let policy = policy.accounts_of(if is_foreign { None } else { scope.access().keyspace() });
+    let policy = policy.protected_accounts(if is_foreign { None } else { scope.access().keyspace() });
     let users =
         policy.users.iter().filter(|(_, user)| user.password.as_ref().is_some_and(|it| !it.is_portable()));
     let users: Vec<_> = users.map(|(name, _)| name).collect();

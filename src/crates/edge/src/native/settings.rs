@@ -35,7 +35,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             _ if (known.cluster_id, known.version) == (cluster_id, version) => None,
             None => Some(of_cluster(store, &catalog, Policy::clone(&stored.policy))),
             tenant => {
-                let policy = stored.policy.accounts_of(tenant).encode().into();
+                let policy = stored.policy.protected_accounts(tenant).accounts_of(None).encode().into();
                 Some(v1::ExportedSettings { policy, ..Default::default() })
             }
         };

@@ -5,7 +5,7 @@
 //! - A lease exists in the target before its first key, and is renewed there until the import ends.
 //! - The target's revision is above the source's before the first key is written. So no revision that a
 //!   client knows from the source matches a key or a point of the history in the target.
-//! - Keys from a source with access control reach a target without it only with `--allow-public`.
+//! - Keys from a protected source reach an open target only with `--allow-public`.
 //! - Memory holds one page of keys, and one renewal task for each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use crate::shared::escape::escape;
 use crate::shared::failure::{Failure, last_attempt};
 use crate::shared::keys::write_etcd;
 use crate::shared::print::{note, start_progress};
-use crate::shared::source::{SourceFlags, all_keys, revision_gap};
+use crate::shared::source::{CERTIFICATE_DROPPED, SourceFlags, all_keys, revision_gap};
 use crate::shared::uploads::Uploads;
 
 /// The limit of operations in a transaction.
@@ -55,7 +55,7 @@ pub struct Args {
     /// Imports although the target has keys. Those that the source has too are replaced, the others remain
     #[arg(long)]
     overwrite: bool,
-    /// Imports although the source has access control and the target has none
+    /// Imports although the source needs a login or a certificate, and the target does not
     #[arg(long)]
     allow_public: bool,
     #[command(flatten)]
@@ -72,7 +72,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         leases: BTreeMap::new(),
         summary: Summary::default(),
     };
-    let summary = import.run(&args).await?;
+    let summary = import.run(context, &args).await?;
     let Summary { keys, bytes, leases, expired_keys, source_revision, revision } = summary;
     let text = format!(
         "ok keys={keys} bytes={bytes} leases={leases} expired_keys={expired_keys} \
@@ -107,7 +107,7 @@ struct Import {
 }
 
 impl Import {
-    async fn run(mut self, args: &Args) -> Result<Summary, Failure> {
+    async fn run(mut self, context: &Context, args: &Args) -> Result<Summary, Failure> {
         let count = || pb::RangeRequest { count_only: true, ..all_keys(Revision(0)) };
         let existing = self.target.range(count()).await?.count;
         if existing > 0 && !args.overwrite {
@@ -116,7 +116,7 @@ impl Import {
             )));
         }
         let snapshot = self.source.range(count()).await.map_err(unread)?;
-        self.check_protection(args).await?;
+        self.check_protection(context, args).await?;
         let leases = self.source.leases().await.map_err(unread)?;
         let revision = snapshot.header.unwrap_or_default().revision;
         self.summary.source_revision = revision;
@@ -142,8 +142,8 @@ impl Import {
         Ok(self.summary)
     }
 
-    /// Refuses to drop the access control of the source, and reports any other protection that is not copied.
-    async fn check_protection(&self, args: &Args) -> Result<(), Failure> {
+    /// Refuses to drop the protection of the source.
+    async fn check_protection(&self, context: &Context, args: &Args) -> Result<(), Failure> {
         // A source that was read without credentials is public.
         if !args.flags.has_credentials() {
             return Ok(());
@@ -151,13 +151,11 @@ impl Import {
         let in_source = self.source.has_access_control().await.map_err(unread)?.unwrap_or(true);
         match (in_source, self.target.has_access_control().await?.unwrap_or(false)) {
             (true, false) if !args.allow_public => return Err(Failure::usage(UNPROTECTED)),
-            (true, false) => note("warning: the target has no access control: every client can use the keys"),
             (true, true) => note("users and roles are not copied: those of the target apply to the keys"),
-            (false, false) if args.flags.source_cert.is_some() => note(
-                "warning: the source is read with a client certificate, and the target has no access \
-                 control: unless its nodes run with --client-cert-auth, every client can use the keys",
-            ),
-            (false, _) => {}
+            (false, false) if !args.allow_public && args.flags.is_stricter_than(context).await => {
+                return Err(Failure::usage(format!("{CERTIFICATE_DROPPED}. Nothing was copied")));
+            }
+            _ => {}
         }
         Ok(())
     }

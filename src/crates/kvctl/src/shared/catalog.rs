@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_client::Error;
 use distribkv_client::wire::v1::change_keyspace_request::Change;
 use distribkv_client::wire::v1::{
     ChangeKeyspaceRequest, KeyspaceInfo, KeyspaceSettings, ListKeyspacesRequest,
 };
-use distribkv_client::{Cause, Error};
 
 use super::context::Context;
 use super::failure::{Failure, last_attempt};
@@ -37,19 +36,6 @@ pub async fn list_if_known(
     match listed {
         Err(error) if error.is_unknown_call() => Ok(Vec::new()),
         listed => Ok(listed?.keyspaces),
-    }
-}
-
-/// No name is sent for `etcd`, so the endpoint of a created keyspace would serve that one in its place.
-pub async fn refuse_port_of_tenant(context: &Context) -> Result<(), Failure> {
-    let request = ListKeyspacesRequest { name: DEFAULT_NAME.into(), ..Default::default() };
-    let Err(error) = list_if_known(context, request).await else { return Ok(()) };
-    match error.last() {
-        _ if error.is_for_whole_cluster() => {
-            Err(Failure::refused("this endpoint belongs to another keyspace: name that one"))
-        }
-        Some(last) if matches!(last.cause, Cause::Refused(_)) => Ok(()),
-        _ => Err(error.into()),
     }
 }
 

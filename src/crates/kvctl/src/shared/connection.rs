@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use distribkv_base::input::{address, password};
-use distribkv_client::tls::TlsArgs;
+use distribkv_client::tls::{Files, TlsArgs};
 use distribkv_client::{Clerk, Credentials, Options, Security};
 
 use super::context::Context;
@@ -82,27 +82,33 @@ impl GlobalArgs {
         if let Some(warning) = tls.plain_text_warning(endpoints.scheme) {
             note(warning);
         }
+        let anonymous_tls = tls.cert.is_some().then(|| Files { ca: tls.cacert.clone(), ..Files::default() });
         let tls = tls.load(endpoints.scheme).map_err(Failure::usage)?;
         let has_tls = tls.is_some();
         let mut security = Security::default().with_tls(tls).with_credentials(credentials(self.user)?);
         let of_variable = std::env::var(CONNECT_TO_VARIABLE).unwrap_or_default();
         security = forwards::add(security, CONNECT_TO_VARIABLE, &[of_variable])?;
         security = forwards::add(security, "--connect-to", &self.connect_to)?;
+        let variable = std::env::var_os(KEYSPACE_VARIABLE).unwrap_or_default();
+        let named = self.keyspace.or_else(|| KeyspaceName::parse(variable.to_string_lossy().trim()).ok());
         if let KeyspaceName::Created(name) = &keyspace {
             security = security.with_keyspace(name);
+        } else if matches!(named, Some(KeyspaceName::Etcd | KeyspaceName::Native)) {
+            // The native keys share the endpoints and the users of `etcd`.
+            security = security.with_keyspace(KeyspaceName::Etcd.name());
         }
         let clerk = Clerk::connect_secure(endpoints.addresses, options.clone(), security.clone())
             .map_err(Failure::usage)?;
-        let variable = std::env::var_os(KEYSPACE_VARIABLE).unwrap_or_default();
         Ok(Context {
             etcd: (keyspace != KeyspaceName::Native).then(|| clerk.keyspace()),
             clerk,
             keyspace,
-            is_keyspace_named: self.keyspace.is_some() || !variable.to_string_lossy().trim().is_empty(),
+            is_keyspace_named: named.is_some(),
             format: self.output,
             timeout: options.timeout,
             data_timeout: self.timeout.unwrap_or(DATA_TIMEOUT_DEFAULT),
             has_tls,
+            anonymous_tls,
             options,
             security,
         })

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use distribkv_client::keyspace::Keyspace;
-use distribkv_client::{Clerk, Error, NodeStatus, Options, Security};
+use distribkv_client::tls::{ClientTls, Files};
+use distribkv_client::{Clerk, Error, FailedAttempt, NodeStatus, Options, Security};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -24,11 +25,32 @@ pub struct Context {
     /// During a backup, the longest time for which a node may send no data.
     pub data_timeout: Duration,
     pub has_tls: bool,
+    /// The files of a client without a certificate, if this one has a certificate.
+    pub anonymous_tls: Option<Files>,
     pub options: Options,
     pub security: Security,
 }
 
 impl Context {
+    /// A client of a keyspace at the same endpoints.
+    pub fn clerk_of(&self, keyspace: &str) -> Result<Clerk, Failure> {
+        self.clerk_with(self.security.clone().with_keyspace(keyspace))
+    }
+
+    fn clerk_with(&self, security: Security) -> Result<Clerk, Failure> {
+        Clerk::connect_secure(self.clerk.endpoints(), self.options.clone(), security).map_err(Failure::usage)
+    }
+
+    /// Whether the endpoints refuse a client without a certificate. Only a refusal proves that.
+    pub async fn requires_certificate(&self) -> bool {
+        let Some(Ok(tls)) = self.anonymous_tls.clone().map(ClientTls::load) else { return false };
+        let Ok(anonymous) = self.clerk_with(self.security.clone().with_tls(tls)) else { return false };
+        anonymous.keyspace().has_access_control().await.is_err_and(|error| {
+            matches!(error, Error::ChangeRequest { .. })
+                || error.last().is_some_and(FailedAttempt::is_tls_mismatch)
+        })
+    }
+
     /// Prints the result of a change. If that fails, the exit status still reflects the change.
     pub fn report(&self, text: &str, json: &Value) -> Result<(), Failure> {
         self.format.print(|| format!("{text}\n"), || json.clone()).map_err(Failure::after_change)

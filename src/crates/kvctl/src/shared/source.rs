@@ -11,6 +11,7 @@ use distribkv_client::tls::TlsArgs;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::{Clerk, Credentials, Options, Security};
 
+use super::context::Context;
 use super::failure::Failure;
 use super::forwards;
 
@@ -33,9 +34,18 @@ pub struct SourceFlags {
     pub source_connect_to: Vec<String>,
 }
 
+pub const CERTIFICATE_DROPPED: &str = "the source is read with a client certificate, and the target needs neither a \
+    certificate nor a login, so every client could read and change the keys. Start its nodes with \
+    --client-cert-auth, or run `kvctl auth enable`. --allow-public copies anyway";
+
 impl SourceFlags {
     pub fn has_credentials(&self) -> bool {
         self.source_user.is_some() || self.source_cert.is_some()
+    }
+
+    /// Whether the source is read with a certificate, and the target also serves clients without one.
+    pub async fn is_stricter_than(&self, target: &Context) -> bool {
+        self.source_cert.is_some() && !Box::pin(target.requires_certificate()).await
     }
 
     /// A client of the source. It gets none of the target's certificates or credentials.

@@ -57,6 +57,26 @@ impl Policy {
         Self { mode: if own.is_operator(ROOT) { self.mode } else { Mode::Off }, ..own }
     }
 
+    /// Like [`Self::restorable_accounts`], for a copy that may become a cluster. Access control stays on. That
+    /// needs a `root`, which gets no password, because a tenant must not see the hash of an operator.
+    #[must_use]
+    pub fn protected_accounts(&self, keyspace: Option<u64>) -> Self {
+        let mut own = self.restorable_accounts(keyspace);
+        if self.is_enabled() && !own.is_enabled() {
+            own.users
+                .insert(ROOT.into(), User { password: None, generation: 1, roles: [ROOT.into()].into() });
+            own.mode = Mode::On;
+        }
+        own
+    }
+
+    /// Removes the `root` that [`Self::protected_accounts`] adds. In a created keyspace it has no effect.
+    pub fn remove_root_without_password(&mut self) {
+        if self.users.get(ROOT).is_some_and(|root| root.password.is_none()) {
+            self.users.remove(ROOT);
+        }
+    }
+
     fn stored_accounts(&self, keyspace: Option<u64>) -> Self {
         match keyspace {
             Some(id) => self.tenants.get(&id).map(Tenant::accounts).unwrap_or_default(),
@@ -124,6 +144,9 @@ impl Policy {
     /// Takes later users and roles of a keyspace from a snapshot, which lacks the states of certificates.
     pub fn adopt(&mut self, keyspace: Option<u64>, mut accounts: Self) {
         let (before, mut new) = (self.stored_accounts(keyspace), BTreeSet::new());
+        if keyspace.is_some() {
+            accounts.remove_root_without_password();
+        }
         for (name, user) in &mut accounts.users {
             if let Some(known) = before.users.get(name) {
                 user.set_certificate(known.certificate());

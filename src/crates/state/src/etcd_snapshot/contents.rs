@@ -11,7 +11,7 @@ use prost::Message;
 use super::roles::role_of;
 use super::schema::{self, HASH_BYTES};
 use super::tree_reader::{Entry, ReadAt, SnapshotError, TreeReader, damaged};
-use crate::auth::{Mode, PasswordHash, Policy, Refusal, User};
+use crate::auth::{Mode, PasswordHash, Policy, ROOT, Refusal, User};
 use crate::mvcc::{KEY_BYTES_MAX, KeyValue, LEASES_MAX, LeaseId};
 
 /// The bytes that are hashed at a time.
@@ -59,6 +59,10 @@ pub struct Contents {
     /// The time to live of each lease.
     pub leases: BTreeMap<LeaseId, u64>,
     pub policy: Policy,
+    /// Whether a mirror had fenced it, or it refused writes as a corrupt etcd.
+    pub is_fenced: bool,
+    /// Whether `authEnabled` is 0, which versions up to 0.7.0 wrote for the tenants of any cluster.
+    has_disabled_entry: bool,
     /// The offset and the length of each live key's message.
     keys: BTreeMap<Box<[u8]>, (u64, usize)>,
 }
@@ -68,7 +72,8 @@ impl Contents {
     #[doc(hidden)]
     #[must_use]
     pub fn without_keys(revision: Revision, leases: BTreeMap<LeaseId, u64>) -> Self {
-        Self { hash: [0; HASH_BYTES], revision, leases, policy: Policy::default(), keys: BTreeMap::new() }
+        let (hash, policy, keys) = ([0; HASH_BYTES], Policy::default(), BTreeMap::new());
+        Self { hash, revision, leases, policy, is_fenced: false, has_disabled_entry: false, keys }
     }
 
     /// Reads a file of this length.
@@ -96,6 +101,7 @@ impl Contents {
                 Ok(schema::META) => Self::add_meta,
                 Ok(schema::LEASES) => Self::add_lease,
                 Ok(schema::AUTH) => Self::add_auth,
+                Ok(schema::ALARMS) => Self::add_alarm,
                 Ok(schema::USERS) => Self::add_user,
                 Ok(schema::ROLES) => Self::add_role,
                 _ => continue,
@@ -103,6 +109,7 @@ impl Contents {
             tree.visit(bucket, |entry| {
                 if let Some(hash) = entries.as_mut()
                     && bucket.key != schema::META
+                    && bucket.key != schema::ALARMS
                 {
                     for part in [&entry.key, &entry.value] {
                         hash.update(&(part.len() as u64).to_le_bytes());
@@ -119,6 +126,12 @@ impl Contents {
         contents.check_limits()?;
         contents.complete_policy()?;
         Ok(contents)
+    }
+
+    /// Whether it has access control off, but may be the copy of a protected tenant.
+    #[must_use]
+    pub fn may_have_lost_protection(&self) -> bool {
+        self.has_disabled_entry && !self.policy.users.is_empty() && !self.policy.users.contains_key(ROOT)
     }
 
     /// The number of live keys.
@@ -216,8 +229,16 @@ impl Contents {
         Ok(())
     }
 
+    fn add_alarm(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
+        let schema::Alarm { kind } = decode(entry.key.clone(), "an alarm")?;
+        self.is_fenced |= kind == schema::CORRUPT;
+        Ok(())
+    }
+
     fn add_auth(&mut self, entry: &Entry) -> Result<(), SnapshotError> {
-        if entry.key == schema::AUTH_ENABLED && entry.value != [0][..] {
+        if entry.key == schema::AUTH_ENABLED && entry.value == [0][..] {
+            self.has_disabled_entry = true;
+        } else if entry.key == schema::AUTH_ENABLED {
             self.policy.mode = Mode::On;
         } else if entry.key == schema::AUTH_REVISION {
             let revision = entry.value[..].try_into().map(u64::from_be_bytes).ok().filter(|it| *it < 1 << 62);

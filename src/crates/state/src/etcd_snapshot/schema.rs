@@ -6,6 +6,7 @@
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | like the key of a revision |
 //! | `lease` | id i64 | [`Lease`] |
 //! | `auth` | `authEnabled`; `authRevision` | u8; u64 |
+//! | `alarm` | [`Alarm`] | empty |
 //! | `authUsers`, `authRoles` | name | [`User`], [`Role`] |
 
 use bytes::Bytes;
@@ -17,8 +18,9 @@ pub(super) const LEASES: &str = "lease";
 pub(super) const AUTH: &str = "auth";
 pub(super) const USERS: &str = "authUsers";
 pub(super) const ROLES: &str = "authRoles";
-/// The other buckets that etcd expects. A restore replaces the members, and has no use for alarms.
-pub(super) const UNUSED: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
+pub(super) const ALARMS: &str = "alarm";
+/// The other buckets that etcd expects. They are written empty. A restore replaces the members.
+pub(super) const UNUSED: [&str; 4] = [ALARMS, "cluster", "members", "members_removed"];
 
 pub(super) const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 /// The oldest value of `storageVersion`. etcd 3.6 refuses a higher one, and earlier versions ignore it.
@@ -56,6 +58,16 @@ pub(super) struct Version {
     #[prost(int64, tag = "6")]
     pub(super) lease: i64,
 }
+
+/// An `etcdserverpb.AlarmMember`.
+#[derive(prost::Message)]
+pub(super) struct Alarm {
+    #[prost(int32, tag = "2")]
+    pub(super) kind: i32,
+}
+
+/// The kind of the alarm with which a mirror fences an etcd.
+pub(super) const CORRUPT: i32 = 2;
 
 #[derive(prost::Message)]
 pub(super) struct Lease {

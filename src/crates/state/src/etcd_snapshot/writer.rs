@@ -111,7 +111,10 @@ impl SnapshotWriter {
     }
 
     fn write_policy(&mut self, policy: &Policy) {
-        self.tree.push(schema::AUTH_ENABLED.into(), vec![u8::from(policy.is_enabled())].into());
+        // As in a new etcd, the entry is absent while access control is off.
+        if policy.is_enabled() {
+            self.tree.push(schema::AUTH_ENABLED.into(), vec![1].into());
+        }
         self.tree.push(schema::AUTH_REVISION.into(), policy.revision.to_be_bytes().to_vec().into());
         self.tree.end_bucket(schema::AUTH);
         for (name, user) in &policy.users {

@@ -12,6 +12,7 @@ use super::entries::{CHANGE, attachment_key, is_compacted, lease_of, live_key};
 use super::layers::Memory;
 use super::ledger::Ledger;
 use super::limits::delete_cost;
+use super::mirror::{Mirror, Stage};
 use super::request::LeaseId;
 use super::table::encode_trailer;
 use crate::engine::counts::Counts;
@@ -51,8 +52,9 @@ impl FrozenContent for Snapshot {
         let mut ledger = self.ledger.clone();
         ledger.restart_at(meta.revision);
         ledger.alarms.clear();
-        // A restored mirror is promoted.
-        ledger.mirror = None;
+        // A salvage may have lost the promotion, and the writes in its log must still apply.
+        let refusing = ledger.mirror.take().filter(|it| it.stage != Stage::Serving && !self.is_salvage);
+        ledger.mirror = refusing.map(|old| Mirror::fenced(old.source, old.address));
         (meta.sums, meta.digest) = (ledger.sums(), ledger.digest());
         Rc::new(Self { is_salvage: self.is_salvage, ..Self::new(ledger, Rc::clone(&self.memory)) })
     }

@@ -9,6 +9,7 @@
 //! Invariants:
 //! - At each readable revision, a mirror has the source's keys, values, revisions, versions and lease ids.
 //! - A command names the epoch that its sender has read, and is refused in any other.
+//! - A restore leaves a mirror or a fenced source fenced.
 //! - Every command can be repeated.
 //! - Only a sealed mirror continues the source's revisions. Any other promotion jumps.
 //! - A mirror expires no lease, and serves no write, renewal or linearizable read of a client. A loading one
@@ -75,6 +76,13 @@ pub struct Mirror {
     pub users_revision: u64,
     /// The operators that came from the source. A later copy may remove these, but no others.
     pub operators: Vec<String>,
+}
+
+impl Mirror {
+    /// The record of a restored keyspace that refused writes. The other side of its mirror may still serve.
+    pub(super) fn fenced(source: u64, address: String) -> Box<Self> {
+        Box::new(Self { stage: Stage::Fenced, source, address, ..Self::default() })
+    }
 }
 
 /// A change of a mirror, or of its source.

@@ -111,6 +111,12 @@ impl MvccState {
         Ok(Self::of_ledger(config, ledger, Index(0)))
     }
 
+    /// Lets an [imported](Self::imported) state refuse clients until it is promoted.
+    #[doc(hidden)]
+    pub fn fence(&mut self) {
+        self.store.ledger.mirror = Some(Mirror::fenced(0, String::new()));
+    }
+
     /// Adds a key to an [imported](Self::imported) state, which must not have it yet.
     ///
     /// # Panics

@@ -115,10 +115,7 @@ fn listen_on_all(port: u16) -> io::Result<TcpListener> {
 
 /// An error shows wrong endpoints, credentials or names.
 async fn check(context: &Context, name: &str, wants_all: bool) -> Result<(), Failure> {
-    if name == DEFAULT_NAME {
-        catalog::refuse_port_of_tenant(context).await?;
-    }
-    let clerk = &context.clerk;
+    let clerk = context.clerk_of(name)?;
     if let Ok(Err(error)) = unless_mirrored(&clerk.mirror_calls(), clerk.keyspace().get("\0")).await {
         return Err(Fault::Cluster(error).into());
     }

@@ -90,6 +90,13 @@ pub struct UserOfKeyspace {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub target: Configured,
+    /// Gives a new keyspace the users of the source, also those that were deleted since. With access control,
+    /// that is the default only if an archive or a backup of a cluster has the keyspace under the same name
+    #[arg(long, conflicts_with_all = ["prefix", "cancel"])]
+    pub with_users: bool,
+    /// Restores although the source had access control and this cluster has none
+    #[arg(long, conflicts_with = "cancel")]
+    pub allow_public: bool,
     /// Leaves out a user of the snapshot, such as one with the name of an operator. It may be repeated
     #[arg(long, value_name = "USER")]
     pub without_user: Vec<String>,

@@ -18,7 +18,6 @@ use distribkv_edge::etcd_snapshot::HashCheck;
 use serde_json::json;
 
 use crate::shared::backup_target::Target;
-use crate::shared::catalog;
 use crate::shared::context::Context;
 use crate::shared::failure::{Failure, last_attempt};
 use crate::shared::partial::Partial;
@@ -37,9 +36,6 @@ pub async fn backup(context: &Context, name: &str, path: &Path, key: &KeyArgs) -
     let Target { path, key, object } = &Target::of(path, key, name, ".db").await?;
     if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::Create(path.into(), io::Error::other("it must be a regular file")));
-    }
-    if name == DEFAULT_NAME {
-        catalog::refuse_port_of_tenant(context).await?;
     }
     if let Some(object) = object {
         let attempt = async |keyspace: &Keyspace| {
@@ -61,7 +57,10 @@ pub async fn backup(context: &Context, name: &str, path: &Path, key: &KeyArgs) -
     let progress = start_progress();
     let verified = Snapshot::verify(file, HashCheck::Required, &mut |line| progress.show(line));
     let invalid = |error| Failure::unavailable(format!("the received snapshot is invalid: {error}"));
-    let contents = verified.map_err(invalid)?.contents;
+    let mut contents = verified.map_err(invalid)?.contents;
+    if name != DEFAULT_NAME {
+        contents.policy.remove_root_without_password();
+    }
     partial.rename_to(path)?;
     let (revision, bytes) = (contents.revision.0, received.bytes);
     let (keys, leases, users) = (contents.key_count(), contents.leases.len(), contents.policy.users.len());

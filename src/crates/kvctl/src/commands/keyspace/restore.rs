@@ -2,14 +2,18 @@
 //!
 //! Invariants:
 //! - Nothing changes before the file is verified and the members are checked.
+//! - Protected keys reach a cluster without access control only with `--allow-public`.
+//! - With access control, a copy under another name has users only with `--with-users`.
 //! - A failure or a signal drops the hidden group, unless its switch is recorded. After a `kill -9` it stays
 //!   listed until `--cancel` or the next restore.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Options, Source, SourceError, Wanted};
+use distribkv_archive::stage::Mirrored;
 use distribkv_base::size::Size;
 use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
@@ -32,11 +36,17 @@ use crate::shared::failure::Failure;
 use crate::shared::print::{note, start_progress};
 use crate::shared::signals::Signals;
 
+/// How long a forced restore asks for the stage of the keyspace, which needs its leader.
+const FORCED_WAIT_MAX: Duration = Duration::from_secs(1);
 const SWITCHING: &str = "switching";
 const EXISTS: &str = "exists already; --replace replaces its keys";
 const UNFINISHED: &str = "has an unfinished restore; --cancel drops it, and --replace takes its place";
 const ACCOUNTS_TOO_LARGE: &str = "the snapshot's users and roles exceed 64 kB, or a bcrypt cost of 14. To \
     restore only its keys, create the keyspace, and pass --replace";
+
+const UNPROTECTED: &str = "the source may have had access control, and this cluster has none, so every client \
+    could read and change the keys. Run `kvctl auth enable` first. --allow-public restores anyway. Nothing \
+    was changed";
 
 pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
     let (name, settings) = (&args.target.name, args.target.settings()?);
@@ -50,6 +60,9 @@ pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Resu
         && let Some(names) = Names::read(&context.clerk).await
     {
         names.check(&contents.policy)?;
+    }
+    if args.replace && old.as_ref().is_some_and(|it| it.group != 0) {
+        refuse_mirrored(context, args).await?;
     }
     match &old {
         Some(old) if !args.replace => {
@@ -107,6 +120,20 @@ pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Resu
     }
 }
 
+/// A replacement would take writes beside the other side of the mirror.
+async fn refuse_mirrored(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
+    let name = &args.target.name;
+    let clerk =
+        context.clerk_of(name)?.with_timeout(if args.force { FORCED_WAIT_MAX } else { context.timeout });
+    let Some(mirrored) = Mirrored::read(&clerk.mirror_calls()).await else { return Ok(()) };
+    Err(Failure::usage(format!(
+        "keyspace {name} is {}, and would take writes after a restore, while the other side of the mirror \
+         may serve too. Delete it first, or run `kvctl --keyspace {name} mirror promote --force`. Nothing was \
+         changed",
+        if mirrored.is_fenced { "fenced" } else { "a mirror" }
+    )))
+}
+
 /// Verifies the source, and returns the part to restore.
 async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Result<Snapshot, Failure> {
     let prefix = args.prefix.as_deref().map(|prefix| prefix.as_bytes());
@@ -124,15 +151,20 @@ async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Resu
     let name = &args.target.name;
     let keeps_users =
         args.replace && matches!(catalog::find(context, name).await, Ok(Some(old)) if old.group != 0);
+    let is_protected =
+        context.clerk.keyspace().has_access_control().await.map_err(explain_call)? == Some(true);
+    let needs_public_source = !is_protected && !args.allow_public;
+    let takes_users = prefix.is_none() && !keeps_users;
     // A keyspace is replaced with another one's keys only if the command names both.
     let wanted =
-        Wanted { name, takes_only_one: !args.replace, needs_users: prefix.is_none() && !keeps_users };
-    let mut snapshot = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
-    for user in &args.without_user {
-        if snapshot.contents.policy.users.remove(user).is_none() {
-            note(format_args!("warning: --without-user {user:?}: the source has no such user"));
-        }
+        Wanted { name, takes_only_one: !args.replace, needs_users: takes_users || needs_public_source };
+    let (mut snapshot, origin) = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
+    let contents = &mut snapshot.contents;
+    if needs_public_source && (contents.policy.is_enabled() || contents.may_have_lost_protection()) {
+        return Err(Failure::usage(UNPROTECTED));
     }
+    let is_copy = takes_users && is_protected && origin.as_ref() != Some(name);
+    choose_users(&mut contents.policy, args, is_copy);
     if let Some(prefix) = prefix {
         snapshot.retain_prefix(prefix).map_err(not_reread)?;
         if snapshot.contents.key_count() == 0 {
@@ -141,6 +173,23 @@ async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Resu
         }
     }
     Ok(snapshot)
+}
+
+/// The users of a copy may have been deleted since, or have lost their permissions.
+fn choose_users(accounts: &mut Policy, args: &RestoreArgs, is_copy: bool) {
+    for user in &args.without_user {
+        if accounts.users.remove(user).is_none() {
+            note(format_args!("warning: --without-user {user:?}: the source has no such user"));
+        }
+    }
+    accounts.remove_root_without_password();
+    if is_copy && !args.with_users && !accounts.users.is_empty() {
+        let count = accounts.users.len();
+        note(format_args!(
+            "only operators can use the keyspace; --with-users restores the source's {count} users"
+        ));
+        *accounts = Policy::default();
+    }
 }
 
 async fn report_dry_run(

@@ -48,7 +48,7 @@ pub enum MirrorCommand {
 pub struct RunArgs {
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Copies the keys although the source has access control and the target has none
+    /// Copies the keys although the source needs a login or a certificate, and the target does not
     #[arg(long)]
     pub allow_public: bool,
     /// Replaces the mirror's keys with those of a new snapshot, even if the source has lost writes

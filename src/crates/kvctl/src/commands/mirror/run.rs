@@ -8,15 +8,17 @@ use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::args::RunArgs;
 use super::fault::MirrorFault;
 use super::follow::{End, Follower};
 use super::load::load;
 use super::members::describe_source;
 use super::pair::Pair;
 use super::recorded::Recorded;
+use crate::shared::context::Context;
 use crate::shared::print::log;
 use crate::shared::retries::{Retries, warn};
-use crate::shared::source::SourceFlags;
+use crate::shared::source::{CERTIFICATE_DROPPED, SourceFlags};
 
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(1);
 const RESUME_DELAY: Duration = Duration::from_millis(50);
@@ -33,6 +35,7 @@ enum LoadReason {
 }
 
 pub struct Runner<'a> {
+    context: &'a Context,
     pair: &'a Pair<'a>,
     flags: &'a SourceFlags,
     allows_public: bool,
@@ -45,12 +48,13 @@ pub struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    pub fn new(pair: &'a Pair<'a>, flags: &'a SourceFlags, allows_public: bool, reloads: bool) -> Self {
+    pub fn new(context: &'a Context, pair: &'a Pair<'a>, args: &'a RunArgs) -> Self {
         Self {
+            context,
             pair,
-            flags,
-            allows_public,
-            next_load: reloads.then_some(LoadReason::Requested),
+            flags: &args.source.access.flags,
+            allows_public: args.allow_public,
+            next_load: args.reload.then_some(LoadReason::Requested),
             next_load_at: Instant::now(),
             first_epoch: 0,
             patience: PATIENCE_MIN,
@@ -122,12 +126,10 @@ impl<'a> Runner<'a> {
             self.pair.source.protection().await?.map_or(self.flags.has_credentials(), |it| it.is_enabled);
         match (in_source, self.pair.is_target_protected().await?) {
             (true, false) if !self.allows_public => return Err(MirrorFault::Unprotected),
-            (true, false) => warn("the target has no access control: every client can use the keys"),
             (false, true) => warn("only the target has access control: the source's clients will need users"),
-            (false, false) if self.flags.source_cert.is_some() => warn(
-                "the source is read with a client certificate, and the target has no access control: unless \
-                 its nodes run with --client-cert-auth, every client can use the keys",
-            ),
+            (false, false) if !self.allows_public && self.flags.is_stricter_than(self.context).await => {
+                return Err(MirrorFault::Refused(CERTIFICATE_DROPPED.into()));
+            }
             _ => {}
         }
         Ok(())

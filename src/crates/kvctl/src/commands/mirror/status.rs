@@ -77,6 +77,11 @@ fn next_step(context: &MirrorContext<'_>, status: &MirrorStatus, lag_ms: Option<
             "THE SOURCE REFUSES WRITES. Cut its clients off, then: {promote} --clients-moved\n            to \
              undo the fence: {unfence}"
         ),
+        // Every fence raises the epoch, so only a restore gives this record.
+        Stage::Fenced if status.mirror.epoch == 0 => format!(
+            "it was restored. If no other cluster serves its keys: {}",
+            context.command("promote", "--force")
+        ),
         Stage::Fenced => {
             format!("see `kvctl mirror status` of the successor. Once that serves, to follow it: {run}")
         }
