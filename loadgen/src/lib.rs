@@ -28,6 +28,7 @@ mod args;
 mod audit;
 mod compare;
 mod engine;
+mod guard;
 mod interrupt;
 mod kubernetes;
 mod multi_run;

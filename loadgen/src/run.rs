@@ -20,6 +20,7 @@ use crate::audit;
 use crate::engine::Engine;
 use crate::engine::shared::Shared;
 use crate::engine::transport::ConnectionCount;
+use crate::guard;
 use crate::interrupt;
 use crate::open_files;
 use crate::output;
@@ -48,6 +49,8 @@ const DIAL_THREADS_MAX: usize = 4;
 
 /// The run failed, see [`Report::verdict`].
 pub const EXIT_FAILED: u8 = 1;
+/// The options do not suit the server.
+const EXIT_REFUSED: u8 = 2;
 /// No endpoint could be reached.
 const EXIT_UNREACHABLE: u8 = 3;
 
@@ -72,6 +75,8 @@ pub enum RunError {
     Unreachable(ControlError),
     /// The login failed, with this message.
     Login(String),
+    /// The run would change the data of other programs, for this reason.
+    Refused(String),
     /// No engine could connect to any node.
     NoConnection,
     /// This many keys could not be written before the run.
@@ -98,7 +103,7 @@ impl RunError {
                 "could not connect to any node of the routing table; behind a proxy, use --route any"
                     .to_owned()
             }
-            Self::Login(message) => message.clone(),
+            Self::Login(message) | Self::Refused(message) => message.clone(),
             Self::Unwritten { missing, cause } => {
                 let cause = cause.map(|it| format!(": {it}")).unwrap_or_default();
                 format!("--preload: {missing} keys could not be written{cause}")
@@ -112,6 +117,7 @@ impl RunError {
     /// The exit code of the process.
     pub fn exit_code(&self) -> u8 {
         match self {
+            Self::Refused(_) => EXIT_REFUSED,
             Self::Unreachable(_) | Self::Login(_) | Self::NoConnection => EXIT_UNREACHABLE,
             Self::Unwritten { .. } | Self::Activity(_) | Self::Interrupted | Self::Io(_) => EXIT_FAILED,
         }
@@ -205,9 +211,11 @@ pub struct Reached {
 
 /// Connects to the cluster and reads its routing table.
 pub async fn reach(settings: &Settings) -> Result<Reached, RunError> {
+    guard::check_endpoints(settings).await?;
     settings.login.log_in(&settings.endpoints, &settings.security).await.map_err(RunError::Login)?;
     let mut control = Control::new(settings);
     let routing = first_routing(settings, &mut control).await?;
+    guard::check_keys(settings).await?;
     let server_info = control.server_info(settings.target).await;
     Ok(Reached { control, routing, server_info })
 }

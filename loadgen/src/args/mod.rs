@@ -55,7 +55,8 @@ Exit status:
      --audit found a wrong response, had nothing to check, or could not read the final values;
      --find-max found no rate within the limits;
      --workload kubernetes could not complete a phase, or lost a watcher or an event
-  2  invalid options
+  2  invalid options; the endpoint has another keyspace than --keyspace etcd;
+     --workload kubernetes or --compact found keys of another program
   3  no endpoint could be reached
 --compare ends with the status of the first failed run, or with 1 if it is interrupted before the first \
 complete round.";
@@ -158,8 +159,8 @@ pub struct Args {
     /// the last of --keys; the next run starts with the same new keys.
     ///
     /// kubernetes: the requests of a Kubernetes API server, in --phases, for --target etcd. Its defaults are
-    /// --value-size 4096, --in-flight 96 and --timeout 60s, and it has no warm-up. Its compactions discard
-    /// the history of all keys of the server.
+    /// --value-size 4096, --in-flight 96 and --timeout 60s, and it has no warm-up. It compacts the history,
+    /// so it refuses a keyspace with keys of other programs.
     ///
     /// A get or delete of a missing key counts as a successful operation and as not found. An append makes
     /// the value longer with every call; when a value reaches the limit of 1 MiB, further appends fail.
@@ -372,7 +373,7 @@ pub struct Args {
     #[arg(value_parser = clap::value_parser!(u32).range(..=100_000), help_heading = "With --target etcd")]
     pub watchers: u32,
 
-    /// Compact this many revisions during the run. This discards the history of all keys of the server
+    /// Compact this many revisions during the run. A keyspace with keys of other programs is refused
     ///
     /// Writes at least this many revisions before each run, in passes over all --keys, and compacts them when
     /// the measured window begins.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 use distribkv_base::input::address;
-use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
+use distribkv_base::keyspace::{NAME_RULE, is_name};
 use distribkv_client::Security;
 
 use super::compare::{self, CompareSettings, PAUSE};
@@ -433,14 +433,15 @@ fn endpoints_of(args: &Args) -> Result<(Vec<String>, Security), clap::Error> {
     let endpoints = address::parse_endpoints(&args.endpoints);
     let endpoints = endpoints.map_err(|fault| usage_error(&format!("--endpoints {fault}")))?;
     let tls = args.tls.load(endpoints.scheme).map_err(|error| usage_error(&error.to_string()))?;
-    let keyspace = args.keyspace.as_deref().unwrap_or(DEFAULT_NAME);
+    let security = Security::default().with_tls(tls);
+    let Some(keyspace) = &args.keyspace else { return Ok((endpoints.addresses, security)) };
     if !is_name(keyspace) {
         return Err(usage_error(&format!("keyspace {keyspace:?}: {NAME_RULE}")));
     }
-    if args.keyspace.is_some() && args.target.has_routing() {
+    if args.target.has_routing() {
         return Err(usage_error("a keyspace needs --target etcd"));
     }
-    Ok((endpoints.addresses, Security::default().with_tls(tls).with_keyspace(keyspace)))
+    Ok((endpoints.addresses, security.with_keyspace(keyspace)))
 }
 
 /// An error for invalid options, in clap's format.

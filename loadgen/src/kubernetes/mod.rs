@@ -22,7 +22,7 @@ mod compactor;
 mod driver;
 mod link;
 mod list;
-mod objects;
+pub mod objects;
 mod phase;
 pub mod report;
 mod statistics;

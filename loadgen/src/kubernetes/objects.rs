@@ -35,7 +35,7 @@ pub fn key_of(object: u32) -> Key {
 }
 
 /// The inverse of [`key_of`]; `None` for any other key.
-fn object_of(key: &[u8]) -> Option<u32> {
+pub fn object_of(key: &[u8]) -> Option<u32> {
     let object = u32::from_str_radix(std::str::from_utf8(key.get(NUMBER_AT..)?).ok()?, 16).ok()?;
     (key_of(object) == key).then_some(object)
 }

@@ -43,6 +43,7 @@ impl Connection {
             let mut connection =
                 Self { session: Session::new(headers), stream, inbox, filled: 0, written: 0 };
             poll_fn(|context| connection.poll_handshake(context)).await?;
+            security.confirm_keyspace(&mut connection).await?;
             Ok(connection)
         };
         tokio::time::timeout(DIAL_TIME_MAX, dialling).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))

@@ -262,6 +262,7 @@ pub async fn dial(address: &str, security: &Security, login: &Login) -> Result<S
     tokio::spawn(async move { drop(driver.await) });
     let scheme = if security.has_tls() { "https" } else { "http" };
     let mut session = Session { sender, tokens: login.tokens(), origin: format!("{scheme}://{address}") };
+    security.confirm_keyspace(&mut session).await.map_err(ControlError::Unreachable)?;
     login.members.check(address, &mut session).await.map_err(ControlError::Unreachable)?;
     Ok(session)
 }

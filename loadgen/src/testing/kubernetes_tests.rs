@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::args::{Args, Settings};
 use crate::kubernetes::measure;
+use crate::run::reach;
 use crate::testing::server::{Fault, TestServer};
 
 /// The JSON result of a run, or the message of its error.
@@ -85,6 +86,22 @@ async fn a_later_run_learns_the_revisions() {
     assert_eq!((number(&update["objects"]), number(&update["conflicts"])), (150, 0));
     let again = run(&server, "--keys 40 --phases create").await;
     assert_eq!((number(&again["phases"][0]["conflicts"]), server.keys()), (30, 40));
+}
+
+#[tokio::test]
+async fn the_keys_of_other_programs_get_no_pods_and_no_compaction() {
+    for key in ["/a", "/registry/pods/default/web", "/registry/secrets/shop/token", "key-7", "users/1"] {
+        let server = TestServer::start().await;
+        run(&server, "--keys 120 --phases create --value-size 8").await;
+        server.inspect(|inner| _ = inner.put(key.into(), "real".into()));
+        let message = outcome(&server, "--keys 130 --phases create").await.expect_err(key);
+        assert!(message.contains(&format!("{key:?} is not from loadgen")), "{message}");
+
+        let line = format!("loadgen --endpoints {} --target etcd --compact 5", server.address);
+        let settings = Settings::check(Args::parse_from(line.split_whitespace())).expect("good settings");
+        assert_eq!(reach(&settings).await.err().map(|error| error.exit_code()), Some(2));
+        assert_eq!(server.inspect(|inner| inner.revision), 121);
+    }
 }
 
 #[tokio::test]
