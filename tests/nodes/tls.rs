@@ -14,6 +14,8 @@ use distribkv::client::{Clerk, Options, Security, Writes};
 use distribkv::host::frame::MAGIC;
 use distribkv::http2::frame::PREFACE;
 use distribkv::tls::{Authority, ClientTls, Files, Subject};
+use distribkv::wire::v1::IdentifyRequest;
+use distribkv::wire::v1::cluster_client::ClusterClient;
 use distribkv::wire::v1::kv_client::KvClient;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
@@ -30,6 +32,7 @@ mod bursts;
 mod forms;
 mod issuing;
 mod peers;
+mod revocation;
 mod variables;
 
 const NODE: Subject<'_> = Subject { name: "node", hosts: &["127.0.0.1"], days: 90 };
@@ -122,11 +125,13 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
     let load = async {
         let mut appends = 0;
         while !is_done.get() {
-            clerk.append("count", "x").await.expect("an old connection works");
+            clerk.append("count", "x").await.expect("the Clerk connects again if it has to");
             // Without retries, so that one failed handshake fails the test.
             let channel =
                 security.channel(&cluster.nodes[appends % 3].address, WAIT_MAX).expect("an address");
-            KvClient::new(channel).get(get("count")).await.expect("a new connection works");
+            // The links of the old CA end with it, so a read may find no leader for a moment.
+            let identified = ClusterClient::new(channel).identify(IdentifyRequest {}).await;
+            identified.expect("a new connection works");
             appends += 1;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -142,6 +147,9 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
         cluster.node(1).process().wait_for_line("previous ones: TLS: node.key: the key does not match").await;
         pki.write("node.key", &renewed.key);
         wait_for_reloads(&cluster, 2).await;
+        for log in cluster.nodes.iter().map(|node| node.process().output()) {
+            assert!(!log.contains("link down") && !log.contains("connection failed"), "{log}");
+        }
         pki.write("ca.crt", &next.pem());
         wait_for_reloads(&cluster, 3).await;
         is_done.set(true);
@@ -150,8 +158,7 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
     assert_eq!(clerk.get("count").await.expect("a read").kv.map(|kv| kv.value.len()), Some(appends));
     for node in &cluster.nodes {
         node.process().wait_for_line("the certificate node.crt expires on").await;
-        let log = node.process().output();
-        assert!(!log.contains("link down") && !log.contains("connection failed"), "{log}");
+        node.process().wait_for_line("closing the connections of a peer whose certificate").await;
     }
     // The restarted node trusts only the new CA.
     cluster.kill(3);
@@ -373,7 +380,6 @@ async fn a_local_cluster_prints_commands_that_work() {
     local.signal("INT");
     let exit = local.wait_for_exit().await;
     assert_exit(&exit, 0, "stopping");
-    assert!(!exit.output.contains("share a CA"), "{exit:?}");
 }
 
 #[tokio::test]

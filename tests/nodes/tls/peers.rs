@@ -27,21 +27,20 @@ fn has_line(cluster: &Cluster, id: u32, part: &str) -> bool {
 }
 
 #[tokio::test]
-async fn allowed_names_keep_other_certificates_for_the_host_of_a_node_out() {
+async fn other_certificates_for_the_host_of_a_node_open_no_link() {
     let pki = Pki::new();
     pki.issue(&pki.ca, Subject { hosts: &["127.0.0.1", "peer.example"], ..NODE });
     pki.issue(&pki.ca, Subject { name: "web", ..NODE });
-    for (list, web_joins, line) in [
-        ("", true, "clients and peers share a CA"),
-        ("--peer-cert-allowed-cn kv1,node", false, "the common name \"web\", which is not in"),
-        ("--peer-cert-allowed-hostname peer.example", false, "its subjectAltName has [IP:127.0.0.1]"),
+    for (list, line) in [
+        ("", "counts as a client's"),
+        ("--peer-cert-allowed-cn kv1,node", "the common name \"web\", which is not in"),
+        ("--peer-cert-allowed-hostname peer.example", "its subjectAltName has [IP:127.0.0.1]"),
     ] {
         let cluster = pki.cluster(1, &format!("{FOR_CLIENTS} {FOR_PEERS} {list}")).await;
         let node = cluster.node(1);
         assert!(opens_link(&pki, "node", &node.address), "{list}");
-        assert_eq!(opens_link(&pki, "web", &node.address), web_joins, "{list}");
+        assert!(!opens_link(&pki, "web", &node.address), "{list}");
         node.process().wait_for_line(line).await;
-        assert_eq!(has_line(&cluster, 1, "share a CA"), web_joins, "{list}");
     }
 }
 
@@ -82,7 +81,7 @@ async fn a_ca_that_expires_while_the_node_runs_is_not_trusted_afterwards() {
     }
 }
 
-fn refuses_plain_peers(address: &str) -> bool {
+pub(super) fn refuses_plain_peers(address: &str) -> bool {
     let mut stream = std::net::TcpStream::connect(address).expect("the node listens");
     let mut answer = [0; PLAIN_TEXT_ALERT.len()];
     stream.write_all(&hello()).and_then(|()| stream.read_exact(&mut answer)).expect("an answer");

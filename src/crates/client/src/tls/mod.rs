@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Invariants:
-//! - A handshake uses the last set of files that was valid as a whole. Open connections are not affected by
-//!   a reload.
+//! - A handshake uses the last set of files that was valid as a whole. A node closes the open connections
+//!   whose certificates the new files refuse.
 //! - Sessions are never resumed, so every connection is verified against the current CAs and the current
 //!   time.
 //! - Every error names its reason and the local file that is involved.
@@ -32,6 +32,8 @@ mod fault;
 mod files;
 mod handshake;
 mod node;
+mod node_names;
+mod open;
 mod pem;
 mod protocols;
 mod reload;

@@ -28,6 +28,8 @@ use super::explain::Explainer;
 use super::fault::Holder;
 use super::files::{Contents, Files, NodeFiles, Reloadable};
 use super::handshake::{Handshake, Turn, server_name};
+use super::node_names::NodeNames;
+use super::open::OpenConnections;
 use super::protocols::Protocols;
 use super::revocation::Revoked;
 use super::stream::Session;
@@ -42,10 +44,6 @@ const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 /// The answer to a handshake if TLS is off. TLS libraries recognize plain text, and report it.
 const NO_TLS_ANSWER: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-
-const SHARED_CA_WARNING: &str = "clients and peers share a CA: a client whose certificate names a host in \
-    --peers can pose as a node and bypass access control; set --peer-cert-allowed-cn or \
-    --peer-cert-allowed-hostname, or use a separate CA for peers";
 
 /// The TLS settings of a node.
 #[derive(Clone, Debug, Default)]
@@ -62,8 +60,8 @@ pub struct NodeOptions {
     pub own_address: String,
 }
 
-/// Which peers a node accepts, if it has the files for links. The default is every certificate for a host in
-/// [`NodeOptions::addresses`].
+/// Which peers a node accepts, if it has the files for links. The default is a certificate for a host in
+/// [`NodeOptions::addresses`]. If a client could use it too, its common name must be like that of this node.
 #[derive(Clone, Debug, Default)]
 pub struct PeerPolicy {
     /// If not empty, the certificate of a peer must have one of these common names.
@@ -132,6 +130,26 @@ pub(super) struct Side {
     pub(super) configs: Reloadable<Configs>,
     pub(super) explainer: Arc<Explainer>,
     pub(super) workers: Workers,
+    open: OpenConnections,
+}
+
+impl Side {
+    pub(super) fn verifier(&self) -> Option<Arc<Verifier>> {
+        self.configs.current().verifier.clone()
+    }
+
+    /// Ends the open connections whose certificates the current files refuse. Returns the reasons.
+    pub(super) fn close_refused(&self, now: UnixTime) -> Vec<String> {
+        let faults = self.verifier().map(|verifier| self.open.check(&verifier, now));
+        faults.iter().flatten().map(|fault| self.explainer.fault(fault)).collect()
+    }
+
+    /// Keeps checking the certificate of a connection whose handshake has used these files.
+    fn follow(&self, session: &mut Session, purpose: Purpose, used: &Configs) {
+        if let Some(verifier) = used.verifier.as_ref().filter(|verifier| !verifier.accepts_all) {
+            self.open.add(session, purpose, verifier);
+        }
+    }
 }
 
 pub(super) struct Configs {
@@ -177,7 +195,8 @@ impl NodeTls {
             let rules = rules.clone();
             let build = move |contents: &Contents| client_configs(contents, &rules);
             let configs = Reloadable::load(&explainer.files, &more, Box::new(build))?;
-            tls.clients = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-clients") }));
+            let (workers, open) = (Workers::start("tls-clients"), OpenConnections::new(true));
+            tls.clients = Some(Arc::new(Side { configs, explainer, workers, open }));
         }
         if options.peers != Files::default() {
             let explainer = Arc::new(Explainer::new("peer", options.peers.clone()));
@@ -190,10 +209,12 @@ impl NodeTls {
                 members: Arc::clone(&tls.hosts),
                 allowed: allowed_names("peer", allowed_common_names, allowed_hosts)?,
                 explainer: Arc::clone(&explainer),
+                clients: tls.clients.clone(),
                 rules,
             };
             let configs = Reloadable::load(&explainer.files, &more, Box::new(move |it| peers.configs(it)))?;
-            tls.peers = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-peers") }));
+            let (workers, open) = (Workers::start("tls-peers"), OpenConnections::new(false));
+            tls.peers = Some(Arc::new(Side { configs, explainer, workers, open }));
         }
         Ok(tls)
     }
@@ -245,17 +266,19 @@ impl NodeTls {
 
     /// The weaknesses of the files that are in use.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<_> =
-            self.sides().filter_map(|side| side.configs.current().warning.clone()).collect();
-        let verifier = |side: &Option<Arc<Side>>| side.as_ref()?.configs.current().verifier.clone();
-        if let (Some(clients), Some(peers)) = (verifier(&self.clients), verifier(&self.peers))
-            && clients.trust.is_trusted_by(&peers.trust)
-            && self.peer_policy.allowed_common_names.is_empty()
-            && self.peer_policy.allowed_hosts.is_empty()
-        {
-            warnings.push(SHARED_CA_WARNING.into());
-        }
-        warnings
+        self.sides().filter_map(|side| side.configs.current().warning.clone()).collect()
+    }
+
+    /// Whether the certificate of another program on a node's host could equal that of the node: it would
+    /// have the same CA and the host as its common name, and no list of names excludes it.
+    #[must_use]
+    pub fn has_ambiguous_name(&self) -> bool {
+        let verifier = |side: &Option<Arc<Side>>| side.as_ref()?.verifier();
+        let (Some(clients), Some(peers)) = (verifier(&self.clients), verifier(&self.peers)) else {
+            return false;
+        };
+        clients.trust.is_trusted_by(&peers.trust)
+            && peers.node_names.as_ref().is_some_and(NodeNames::is_named_like_host)
     }
 
     /// The expiry of each certificate file.
@@ -302,9 +325,11 @@ impl NodeTls {
         };
         handshake.workers = side.workers.clone();
         handshake.explainer = Arc::clone(&side.explainer);
-        let mut session = handshake.accept(hello, Arc::clone(&side.configs.current().incoming)).await?;
+        let configs = side.configs.current();
+        let mut session = handshake.accept(hello, Arc::clone(&configs.incoming)).await?;
+        side.follow(&mut session, Purpose::Client, &configs);
         session.offers_http1 = offers_http1;
-        if is_peer && let Some(verifier) = &side.configs.current().verifier {
+        if is_peer && let Some(verifier) = &configs.verifier {
             let chain = session.connection.peer_certificates().filter(|chain| !chain.is_empty());
             session.is_of_outsider = chain.is_none_or(|chain| verifier.is_outsider(presented_chain(chain)));
         }
@@ -328,11 +353,12 @@ impl NodeTls {
         address: &str,
     ) -> io::Result<Option<Session>> {
         let Some(side) = &self.peers else { return Ok(None) };
-        let config = side.configs.current().outgoing.clone().expect("peers have one");
-        Handshake::new(io, side.workers.clone(), &side.explainer, drop)
-            .connect(config, address)
-            .await
-            .map(Some)
+        let configs = side.configs.current();
+        let config = configs.outgoing.clone().expect("peers have one");
+        let mut session =
+            Handshake::new(io, side.workers.clone(), &side.explainer, drop).connect(config, address).await?;
+        side.follow(&mut session, Purpose::Server, &configs);
+        Ok(Some(session))
     }
 }
 
@@ -386,6 +412,7 @@ struct PeerRules {
     members: NodeHosts,
     allowed: AllowedNames,
     explainer: Arc<Explainer>,
+    clients: Option<Arc<Side>>,
     rules: Restrictions,
 }
 
@@ -405,7 +432,10 @@ impl PeerRules {
                 .filter(|it| !it.allows_server || it.alt_names.is_empty())
                 .map(|it| it.subject)
         };
+        let needs_names = !self.allowed.has_list() && !self.rules.are_peers_unverified;
+        let own_names = [&own, client].map(|pair| presented(pair).leaf);
         let verifier = Arc::new(Verifier {
+            node_names: self.clients.clone().filter(|_| needs_names).map(|it| NodeNames::new(it, &own_names)),
             members: Some(Arc::clone(&self.members)),
             allowed: self.allowed.clone(),
             revoked: Revoked::parse(contents.crl.as_ref())?,

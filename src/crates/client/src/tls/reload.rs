@@ -1,9 +1,12 @@
-//! The thread that reloads the certificates of a node, and warns about weaknesses and expiries.
+//! The thread that reloads the certificates of a node, checks its open connections against them, and warns
+//! about weaknesses and expiries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
+
+use rustls::pki_types::UnixTime;
 
 use super::certificate::{DAY_SECONDS, date, now};
 use super::error::TlsError;
@@ -55,6 +58,9 @@ fn check(side: &Side, reports: &mut Reports) {
         tracing::error!(
             target: LOG_TARGET, "cannot reload the files for {remote}s, keeping the previous ones: {error}"
         );
+    }
+    for fault in side.close_refused(UnixTime::now()) {
+        tracing::warn!(target: LOG_TARGET, "closing the connections of a {remote} whose certificate {fault}");
     }
     for expiry in &side.configs.current().expiries {
         let Some(days) = reports.days_to_log(expiry, now()) else { continue };

@@ -20,7 +20,9 @@ use std::task::{Context, Poll, ready};
 use rustls::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::error::TlsError;
 use super::explain::Explainer;
+use super::open::Verified;
 
 /// The size of the input buffer.
 const INPUT_BYTES_MAX: usize = 64 << 10;
@@ -47,6 +49,8 @@ pub struct Session {
     written: usize,
     pub(super) offers_http1: bool,
     pub(super) is_of_outsider: bool,
+    /// Set on a node, if the other side has presented a certificate.
+    pub(super) verified: Option<Arc<Verified>>,
 }
 
 impl Session {
@@ -63,7 +67,22 @@ impl Session {
             written: 0,
             offers_http1: false,
             is_of_outsider: false,
+            verified: None,
         }
+    }
+
+    #[inline]
+    fn check_trust(&self) -> io::Result<()> {
+        if self.verified.as_ref().is_some_and(|verified| verified.is_refused()) {
+            return Err(TlsError::new("the certificate of the other side is no longer trusted").into());
+        }
+        Ok(())
+    }
+
+    /// Whether a node has verified the certificate of the other side.
+    #[must_use]
+    pub fn is_verified(&self) -> bool {
+        self.verified.is_some()
     }
 
     /// Whether the client of an accepted connection has offered HTTP/1.1.
@@ -94,6 +113,7 @@ impl Session {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_trust()?;
         for _ in 0..READS_PER_POLL_MAX {
             if self.decrypt(buf)? || ready!(self.poll_fill(io, context))? == 0 {
                 return Poll::Ready(Ok(()));
@@ -180,6 +200,7 @@ impl Session {
         context: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_trust()?;
         ready!(self.poll_send(io, context))?;
         let taken = self.connection.writer().write(buf)?;
         // If the socket is full, the next write or flush continues.

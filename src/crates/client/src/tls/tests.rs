@@ -208,14 +208,67 @@ fn a_ca_is_trusted_only_between_its_dates() {
 }
 
 #[test]
-fn a_shared_ca_without_allowed_names_is_reported() {
+fn a_host_as_the_common_name_is_ambiguous_only_with_a_shared_ca_and_no_list() {
     let (pki, other) = (Pki::new(), Pki::new());
-    let warnings = |options, policy| NodeTls::load_with(options, policy).expect("valid files").warnings();
-    assert!(warnings(pki.options(), PeerPolicy::default()).concat().contains("share a CA"));
-    let separate = NodeOptions { clients: other.files("node"), ..pki.options() };
-    assert_eq!(warnings(separate, PeerPolicy::default()), [""; 0]);
+    let is_ambiguous =
+        |options, policy| NodeTls::load_with(options, policy).expect("valid files").has_ambiguous_name();
+    assert!(!is_ambiguous(pki.options(), PeerPolicy::default()));
+    pki.issue(Subject { name: "kv1", ..NODE }).write(pki.dir.path(), "node").expect("writable");
+    assert!(is_ambiguous(pki.options(), PeerPolicy::default()));
+    assert!(!is_ambiguous(
+        NodeOptions { clients: other.files("node"), ..pki.options() },
+        PeerPolicy::default()
+    ));
     let by_host = PeerPolicy { allowed_hosts: vec!["node.example".into()], ..PeerPolicy::default() };
-    assert_eq!(warnings(pki.options(), by_host), [""; 0]);
+    assert!(!is_ambiguous(pki.options(), by_host));
+}
+
+/// Each certificate has the address of a member, both uses, and the CA of the clients.
+#[tokio::test]
+async fn with_a_shared_ca_a_peer_must_be_named_like_the_node() {
+    for ((own, own_host), (name, host), is_node) in [
+        (("node", "a.example"), ("node", "b.example"), true),
+        (("db9", "db9.example"), ("db10", "db10.example"), true),
+        (("ash", "ash.example"), ("oak", "oak.example"), true),
+        (("ash", "ash"), ("oak", "oak"), true),
+        (("etcd-peer:ash.example", "ash.example"), ("etcd-peer:oak.example", "oak.example"), true),
+        (("etcd-member-ash", "ash"), ("etcd-admin-oak", "oak"), false),
+        (("db1", "db1.example"), ("db2.example", "db2.example"), false),
+        (("db1", "db1.example"), ("db", "db2.example"), false),
+        (("node", "a.example"), ("app", "b.example"), false),
+    ] {
+        let pki = Pki::new();
+        let subject = Subject { name: own, hosts: &["kv1", own_host], ..NODE };
+        pki.issue(subject).write(pki.dir.path(), "node").expect("writable");
+        let presented = pki.issue(Subject { name, hosts: &["fe80::2", host], ..NODE });
+        let (_, accepted) = pki.present(Some(presented), PEER_PROTOCOL).await;
+        assert_eq!(accepted.is_ok(), is_node, "{name} at {own}: {accepted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_ends_with_the_trust_in_its_certificate() {
+    let (pki, now) = (Pki::new(), UnixTime::now());
+    let after_expiry = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + 100 * DAY_SECONDS));
+    let client = ClientTls::load(pki.files("alice")).expect("valid files");
+    let (expiring, replaced) = (pki.node(), pki.node());
+    let mut connections = Vec::new();
+    for node in [&expiring, &replaced] {
+        let (near, far) = duplex(1 << 16);
+        let both = tokio::try_join!(client.connect(near, "kv1:1"), accept(node.clone(), far));
+        connections.push(both.expect("a connection"));
+    }
+    let [expiring, replaced] = [&expiring, &replaced].map(|node| node.clients.as_ref().expect("TLS is on"));
+    pki.write("ca.crt", pki.ca.pem() + &Pki::new().ca.pem());
+    assert_eq!((replaced.configs.reload(), replaced.close_refused(now)), (Ok(true), vec![]));
+    pki.write("ca.crt", Pki::new().ca.pem());
+    assert_eq!((replaced.configs.reload(), replaced.close_refused(now).len()), (Ok(true), 1));
+    assert!(expiring.close_refused(after_expiry).concat().contains("expired"));
+    for (mut near, (mut far, _)) in connections {
+        near.write_u8(1).await.expect("the client does not know it yet");
+        assert_fails(far.read_u8().await, "no longer trusted");
+        assert_fails(far.write_u8(1).await, "no longer trusted");
+    }
 }
 
 #[tokio::test]

@@ -2,7 +2,8 @@
 //!
 //! A link bypasses access control, and many clusters have one CA for nodes and clients. The CA's signature is
 //! therefore not enough for a peer: its certificate must also be a valid server certificate for the host of a
-//! node, and have one of the allowed names. Both ends of a link check the names.
+//! node, and have one of the allowed names, or without a list pass `node_names`. Both ends of a link check
+//! the names.
 //!
 //! If this node opens its links with a certificate that is only for clients, so may its peers. One without a
 //! member's host needs an allowed name, or the subject of this node's own.
@@ -24,6 +25,7 @@ use webpki::EndEntityCert;
 
 use super::certificate::Certificate;
 use super::fault::{Fault, Fix, SUPPORTED_KEYS};
+use super::node_names::NodeNames;
 use super::revocation::Revoked;
 use super::trust::{Presented, Purpose, Trust};
 
@@ -47,7 +49,7 @@ pub(super) struct AllowedNames {
 }
 
 impl AllowedNames {
-    fn has_list(&self) -> bool {
+    pub(super) fn has_list(&self) -> bool {
         !self.allowed_common_names.is_empty() || !self.allowed_hosts.is_empty()
     }
 
@@ -75,6 +77,8 @@ pub(super) struct Verifier {
     /// Only for peers.
     pub(super) members: Option<NodeHosts>,
     pub(super) allowed: AllowedNames,
+    /// Only for peers, if there is no list of allowed names.
+    pub(super) node_names: Option<NodeNames>,
     pub(super) revoked: Revoked,
     /// The subject of this node's separate certificate for outgoing links, if no server could use that.
     pub(super) client_subject: Option<Vec<u8>>,
@@ -87,8 +91,8 @@ impl Verifier {
     /// Accepts the certificates of these CAs.
     pub(super) fn new(trust: Trust) -> Self {
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
-        let (members, allowed, revoked, client_subject) = Default::default();
-        Self { trust, members, allowed, revoked, client_subject, accepts_all: false, algorithms }
+        let (members, allowed, node_names, revoked, client_subject) = Default::default();
+        Self { trust, members, allowed, node_names, revoked, client_subject, accepts_all: false, algorithms }
     }
 
     pub(super) fn check_chain(
@@ -97,6 +101,16 @@ impl Verifier {
         purpose: Purpose,
     ) -> Result<(), CertificateError> {
         self.trust.verify(presented, purpose, self.algorithms.all)
+    }
+
+    /// The checks whose outcome a reload of the files can change.
+    pub(super) fn check_trust(
+        &self,
+        presented: Presented<'_>,
+        purpose: Purpose,
+    ) -> Result<(), CertificateError> {
+        self.check_chain(presented, purpose)?;
+        Ok(self.revoked.check(presented)?)
     }
 
     pub(super) fn check_server(
@@ -149,6 +163,9 @@ impl Verifier {
 
     fn check_lists(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
         self.revoked.check(presented)?;
+        if let Some(names) = &self.node_names {
+            names.check(presented)?;
+        }
         Ok(self.allowed.check(presented.leaf)?)
     }
 }
