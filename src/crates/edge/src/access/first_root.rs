@@ -1,9 +1,10 @@
-//! Creates the user root and turns on access control, for `ETCD_ROOT_PASSWORD`.
+//! Creates the user root and turns on access control, for a root password in the settings.
 //!
 //! Invariants:
 //! - The node serves no keys before this has ended.
 //! - One write creates root and takes the first step of enabling, so any node can continue after a crash.
-//! - An existing root is never changed, and `auth disable` lasts.
+//! - If access control is on, nothing changes. Otherwise root gets the password, even if it has another:
+//!   any client may have set that one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,26 +41,30 @@ async fn step<E: Env, S: Store>(
 ) -> Result<bool, AccessError> {
     let Stored { policy, written_at } = store.read().await?;
     let has_root_certificate = true;
+    let has_root = policy.users.contains_key(ROOT);
+    let is_first_step = policy.mode == Mode::Off || !has_root;
     let changes = match policy.mode {
         Mode::On => return Ok(true),
-        _ if !policy.users.contains_key(ROOT) => vec![
-            Change::AddUser { user: ROOT.into(), password: Some(store.hash(password.into()).await?) },
-            Change::GrantRole { user: ROOT.into(), role: ROOT.into() },
-            Change::PrepareEnable { has_root_certificate },
-        ],
-        Mode::Off => {
-            tracing::warn!(target: LOG_TARGET, "root exists, so access control stays off");
-            return Ok(true);
+        _ if is_first_step => {
+            let (user, password) = (ROOT.into(), store.hash(password.into()).await?);
+            vec![
+                match has_root {
+                    true => Change::SetPassword { user, password },
+                    false => Change::AddUser { user, password: Some(password) },
+                },
+                Change::GrantRole { user: ROOT.into(), role: ROOT.into() },
+                Change::PrepareEnable { has_root_certificate },
+            ]
         }
-        Mode::Enabling if !store.wait_for_linked_nodes(policy.revision).await.is_empty() => return Ok(false),
-        Mode::Enabling => vec![Change::Enable { has_root_certificate, secret: node.new_secret() }],
+        _ if !store.wait_for_linked_nodes(policy.revision).await.is_empty() => return Ok(false),
+        _ => vec![Change::Enable { has_root_certificate, secret: node.new_secret() }],
     };
     let next = changes.iter().try_fold((*policy).clone(), |policy, change| change.apply(&policy));
     store.put(POLICY_KEY, next.map_err(AccessError::Refused)?.encode_head(), Some(written_at)).await?;
-    if policy.users.contains_key(ROOT) {
-        log_own_change("AuthEnable", None);
-    } else {
-        log_own_change("UserAdd", Some(ROOT));
+    match (is_first_step, has_root) {
+        (true, true) => log_own_change("UserChangePassword", Some(ROOT)),
+        (true, false) => log_own_change("UserAdd", Some(ROOT)),
+        (false, _) => log_own_change("AuthEnable", None),
     }
     Ok(false)
 }
