@@ -21,7 +21,7 @@ use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_client::tls::NodeTls;
 use distribkv_cluster::admission::PeerSettings;
 use distribkv_cluster::members::Start;
-use distribkv_edge::access::{NodeAccess, create_root};
+use distribkv_edge::access::{Exposure, NodeAccess, create_root};
 use distribkv_edge::connection::accept::Listeners;
 use distribkv_edge::connection::moves::Passage;
 use distribkv_edge::members::{Controller, Members};
@@ -105,6 +105,7 @@ pub struct Network {
     pub own: Advertised,
     /// Nodes that may know the members better than the data directory does.
     pub contacts: Vec<String>,
+    pub exposure: Exposure,
 }
 
 /// The listeners of one core.
@@ -133,6 +134,19 @@ impl Shared {
         // Without a receiver the process is already exiting.
         let _ = self.results.send(Err((exit.code(), (self.options.exit_text)(exit))));
     }
+
+    /// Why access control keeps a starting node from serving. Ends the process if it never could serve.
+    fn access_obstacle(&self) -> Option<&'static str> {
+        if self.access.awaits_root() {
+            return Some("the root password needs all members to turn access control on: start them");
+        }
+        let refusal = self.access.exposure().without_users.as_ref()?;
+        if self.access.is_off() {
+            self.fail(&Exit::Usage(refusal.clone()));
+        }
+        let is_on = self.access.policy().is_some_and(|stored| stored.policy.is_enabled());
+        (!is_on).then_some("it serves only logins, and access control is not known to be on")
+    }
 }
 
 /// Runs a node until it has stopped, which `stop_signal` requests, or until it fails.
@@ -145,8 +159,8 @@ pub fn run(
 ) -> Result<(), Exit> {
     let members = Members::new(vec![None; node.settings.cluster.peers.len()]);
     let own = Advertised { address: node.settings.listen().to_owned(), ..Advertised::default() };
-    let network =
-        Network { listeners: vec![(Port::default(), listeners)], members, own, contacts: Vec::new() };
+    let listeners = vec![(Port::default(), listeners)];
+    let network = Network { listeners, members, own, contacts: Vec::new(), exposure: Exposure::default() };
     run_on(node, options, placements, network, stop_signal)
 }
 
@@ -156,7 +170,7 @@ pub fn run_on(
     mut node: NodeConfig,
     options: ServerOptions,
     placements: Vec<CorePlacement>,
-    Network { listeners: ports, members, own, contacts }: Network,
+    Network { listeners: ports, members, own, contacts, exposure }: Network,
     stop_signal: Notification,
 ) -> Result<(), Exit> {
     let mut listeners: Vec<CoreListeners> = placements.iter().map(|_| Vec::new()).collect();
@@ -169,6 +183,7 @@ pub fn run_on(
     let (sender, results) = mpsc::channel();
     options.starting.0.store(placements.len(), Ordering::SeqCst);
     let access = NodeAccess::new(Duration::from_secs(node.settings.node.auth_token_ttl_s));
+    access.set_exposure(exposure);
     if node.first_root_password.is_some() {
         access.expect_root();
     }
@@ -458,7 +473,8 @@ impl ServingCore {
             store: store.clone(),
             runner: self.node.runner.clone(),
             access: Arc::clone(&self.shared.access),
-            has_peer_authentication: self.shared.options.tls.authenticates_peers(),
+            has_peer_authentication: self.shared.options.tls.authenticates_peers()
+                || self.shared.access.exposure().refuses_links,
         };
         if self.node.core == CoreId(0)
             && let Some(password) = self.shared.node.first_root_password.clone()
@@ -529,9 +545,7 @@ impl ServingCore {
             };
             let reasons = async || {
                 let mut reasons = monitor.unready_reasons().await;
-                if shared.access.awaits_root() {
-                    reasons.push("ETCD_ROOT_PASSWORD needs all members: start them, or unset it".into());
-                }
+                reasons.extend(shared.access_obstacle().map(Into::into));
                 if reasons.is_empty() && node.runner.finalization().is_pending() {
                     reasons.push("the formats of the cluster are not decided yet".into());
                 }

@@ -14,6 +14,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, Network, ServerOptions, Starting};
+use distribkv::host::start::exposure::Listening;
 use distribkv::host::start::settings::{Sources, number};
 use distribkv::host::start::setup::Setup;
 use distribkv::tune::OpenFiles;
@@ -22,12 +23,11 @@ use distribkv_base::input::{path, text};
 use distribkv_base::memory::MemoryPlan;
 use distribkv_base::planted::Planted;
 use distribkv_client::tls::{NodeTls, start_reloading};
-use distribkv_cluster::config::Settings;
+use distribkv_cluster::config::Node;
 use distribkv_cluster::members::KEYSPACES_MAX;
 use distribkv_cluster::place::{additional_groups, legend};
 use distribkv_edge::EdgeLimits;
 use distribkv_edge::members::Members;
-use distribkv_edge::scope::port::{Port, Role};
 use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
@@ -43,13 +43,13 @@ pub struct Options {
     /// The name of its profile, or of that file without its directories.
     profile: String,
     new_root_password: Option<String>,
-    /// The password with which access control is turned on, if there is no user root yet.
+    /// The password with which access control is turned on, if it is off.
     first_root_password: Option<String>,
     planted: Planted,
 }
 
 impl Options {
-    pub fn of(sources: &Sources) -> Result<Self, String> {
+    pub fn of(sources: &Sources, node: &Node) -> Result<Self, String> {
         let checked = |it: &str| distribkv_state::auth::check_password(it).map(|()| it.to_owned());
         let of_file = |file: &OsStr| {
             let failed = |reason| format!("{}: {reason}", file.display());
@@ -60,8 +60,8 @@ impl Options {
         let planted = sources.parsed("planted-bug", |name| {
             Planted::named(&name.to_string_lossy()).ok_or_else(|| format!("unknown bug {name:?}"))
         })?;
-        // Some images of etcd turn on access control with these.
-        let first_root_password = match sources.parsed("root-password-file", of_file)? {
+        let file = node.root_password_file.clone().unwrap_or_default();
+        let first_root_password = match sources.parsed("root-password-file", |_| of_file(file.as_ref()))? {
             None => sources.parsed("root-password", |it| checked(it.to_str().ok_or("it is not UTF-8")?))?,
             password => password,
         };
@@ -83,24 +83,24 @@ pub struct Host {
     pub placements: Vec<CorePlacement>,
     pub bound: Bound,
     pub tls: NodeTls,
-    /// Whether the members of the cluster have changed.
-    pub has_members: bool,
     /// The lanes of its directory; 0 if that is new.
     pub lanes: u32,
 }
 
 /// Runs a node in its locked store until it stops.
 pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
-    let Host { process, placements, bound, tls, has_members, lanes } = host;
+    let Host { process, placements, bound, tls, lanes } = host;
     let Process { starting, stop_signal, open_files_max } = process;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
     let listeners = bound.advertise(&mut setup);
-    let Setup { settings, members, own, contacts, recovery, .. } = setup;
-    let (dir, cores) = (settings.data_dir(), u32::try_from(placements.len()).expect("validated to be few"));
     let bound: Vec<_> = listeners
         .iter()
         .flat_map(|(port, bound)| bound.addresses.iter().map(|address| (*address, *port)))
         .collect();
+    let listening = Listening { setup: &setup, addresses: &bound };
+    let (risks, exposure) = (risks(&listening), listening.exposure());
+    let Setup { settings, members, own, contacts, recovery, .. } = setup;
+    let (dir, cores) = (settings.data_dir(), u32::try_from(placements.len()).expect("validated to be few"));
     let addresses = bound.iter().map(|(address, _)| address.to_string()).collect::<Vec<_>>().join(" and ");
     let agreement = settings.cluster.agreement();
     tracing::info!(node = settings.node.id, cores, dir = %dir.display(), %addresses, %agreement, "starting");
@@ -108,7 +108,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
     let shards = settings.cluster.shards;
     let groups: Vec<_> = additional_groups(shards).into_iter().filter_map(|id| legend(id, shards)).collect();
     tracing::info!("{}", groups.join(", "));
-    for risk in risks(&settings, &bound, has_members) {
+    for risk in risks {
         tracing::warn!("{risk}");
     }
     tune::warn_at_start(&settings);
@@ -133,16 +133,17 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
     node.keyspaces_max =
         Some(files.keyspaces(open_files_max) as usize).filter(|it| *it < KEYSPACES_MAX as usize);
     node.first_root_password = options.first_root_password;
-    let network = Network { listeners, members: Members::new(members), own, contacts };
+    let network = Network { listeners, members: Members::new(members), own, contacts, exposure };
     server::run_on(node, server, placements, network, stop_signal)?;
     tracing::info!("stopped");
     Ok(())
 }
 
 /// The warnings for a node that listens on these addresses.
-pub fn risks(settings: &Settings, bound: &[(SocketAddr, Port)], has_members: bool) -> Vec<String> {
-    let mut risks = tls::warnings(settings, bound, has_members);
-    let for_peers = bound.iter().filter(|(_, port)| matches!(port.role, Role::All | Role::Peers));
+pub fn risks(listening: &Listening<'_>) -> Vec<String> {
+    let (settings, mut risks) = (&listening.setup.settings, listening.warnings());
+    risks.extend(tls::unused_suites(&settings.node));
+    let for_peers = listening.addresses.iter().filter(|(_, port)| port.role.serves_links());
     let for_peers: Vec<_> = for_peers.map(|(address, _)| *address).collect();
     if is_unreachable(&settings.cluster.peers, &for_peers) {
         risks.push(format!(

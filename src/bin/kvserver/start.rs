@@ -2,7 +2,7 @@
 //!
 //! Invariant: the CPUs, the TLS files and the listeners are checked before the first change of the directory.
 
-use std::net::ToSocketAddrs as _;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
@@ -10,8 +10,10 @@ use distribkv::host::join::Contacts;
 use distribkv::host::lone;
 use distribkv::host::open::{NodeConfig, create_joined};
 use distribkv::host::readiness::Announcement;
+use distribkv::host::restore::directory::SourceDirectories;
 use distribkv::host::start::answers::{Answers, Step};
 use distribkv::host::start::directory::{Directory, Lock, check_writable};
+use distribkv::host::start::exposure::{self, Listening};
 use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::settings::Sources;
 use distribkv::host::start::setup::Setup;
@@ -19,6 +21,7 @@ use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_client::tls::NodeTls;
 use distribkv_cluster::admission::Invitation;
+use distribkv_edge::scope::port::Port;
 use distribkv_env::Env as _;
 
 use crate::args::NodeArgs;
@@ -80,9 +83,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                 if tls::generate(&setup, Generated::All, &mut lock)? {
                     tls = tls::load(&setup, &directory, Generated::All)?;
                 }
-                let mut has_members = directory.catalog().is_some();
                 if let Step::Join(invitation) = step {
-                    has_members = invitation.catalog.is_activated();
                     join(&setup, *invitation)?;
                 }
                 if given.is_forced != directory.is_forced {
@@ -93,7 +94,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                 }
                 log(&setup.warnings);
                 let lanes = directory.node().map_or(0, |it| it.identity.lanes);
-                let host = Host { process, placements, bound, tls, has_members, lanes };
+                let host = Host { process, placements, bound, tls, lanes };
                 return serve::run(setup, options, host);
             }
         }
@@ -117,6 +118,7 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
             (Step::Restore, _) if directory.node().is_some() => {
                 in_place::check_shards(&plan.setup).map(|()| plan)
             }
+            (Step::Open, _) => check_users(plan, &directory),
             _ => Ok(plan),
         }
     };
@@ -125,12 +127,7 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     for line in sources.describe(&plan.setup.settings) {
         output::stdout().last_line(Event::info("setting", &line));
     }
-    let mut addresses = Vec::new();
-    for (place, port) in &plan.setup.listeners {
-        let resolved = place.address().and_then(|it| it.to_socket_addrs().ok()).into_iter().flatten();
-        addresses.extend(resolved.map(|address| (address, *port)));
-    }
-    let risks = serve::risks(&plan.setup.settings, &addresses, directory.catalog().is_some());
+    let risks = serve::risks(&Listening { setup: &plan.setup, addresses: &addresses_of(&plan.setup) });
     for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&given)).chain(&risks) {
         output::stdout().last_line(Event::warn("warning", &format!("warning: {warning}")));
     }
@@ -139,11 +136,40 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     if let Step::Refuse(refusal) = plan.step { Err(refusal.into()) } else { Ok(()) }
 }
 
+/// Refuses a node that would exit as soon as it has read its policy.
+fn check_users(mut plan: Plan, directory: &Directory) -> Result<Plan, Exit> {
+    let exposure = Listening { setup: &plan.setup, addresses: &addresses_of(&plan.setup) }.exposure();
+    let Some(refusal) = exposure.without_users else { return Ok(plan) };
+    let (settings, store) = (plan.setup.settings.clone(), directory.store.clone());
+    let is_on = executor::run("kv-check", async move |env| {
+        Ok(SourceDirectories::has_access_control(env, &settings, &store).await.map_err(|it| it.to_string()))
+    })?;
+    match is_on {
+        Ok(true) => {}
+        Ok(false) => return Err(Exit::Usage(refusal)),
+        Err(error) => plan.setup.warnings.push(format!(
+            "cannot read whether access control is on ({error}); if `kvctl auth status` shows that it is \
+             off, the node will exit with code 2"
+        )),
+    }
+    Ok(plan)
+}
+
+/// The addresses that the listeners would have. Blocks.
+fn addresses_of(setup: &Setup) -> Vec<(SocketAddr, Port)> {
+    let mut addresses = Vec::new();
+    for (place, port) in &setup.listeners {
+        let resolved = place.address().and_then(|it| it.to_socket_addrs().ok()).into_iter().flatten();
+        addresses.extend(resolved.map(|address| (address, *port)));
+    }
+    addresses
+}
+
 fn read_settings(args: &NodeArgs) -> Result<(Sources, Setup, Options), Exit> {
     let (sources, mut given) = event::settings_of(args)?;
     sources.check_protections(&given).map_err(Exit::Usage)?;
     given.recovery = crate::recover::declaration(&sources).map_err(Exit::Usage)?;
-    let options = Options::of(&sources).map_err(Exit::Usage)?;
+    let options = Options::of(&sources, &given.settings.node).map_err(Exit::Usage)?;
     Ok((sources, given, options))
 }
 
@@ -161,6 +187,8 @@ fn check(given: &Setup, directory: &Directory) -> Result<(Plan, NodeTls), Exit> 
         Step::Resume => NodeTls::default(),
         _ => tls::load(&plan.setup, directory, Generated::None)?,
     };
+    exposure::check(&plan, &addresses_of(&plan.setup), directory, tls.has_ambiguous_name())
+        .map_err(Exit::Usage)?;
     Ok((plan, tls))
 }
 

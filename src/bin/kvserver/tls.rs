@@ -1,6 +1,4 @@
-//! The TLS of a node: loading at the start, generated certificates, and the warnings about plain text.
-
-use std::net::SocketAddr;
+//! The TLS of a node: loading at the start, and generated certificates.
 
 use distribkv::host::exit::Exit;
 use distribkv::host::start::directory::{Directory, Lock};
@@ -10,9 +8,8 @@ use distribkv_base::input::address::host_and_port;
 use distribkv_client::tls::{
     ClientTls, Files, Issued, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, Subject, TlsError,
 };
-use distribkv_cluster::config::{Node, Settings};
+use distribkv_cluster::config::Node;
 use distribkv_cluster::members::{Member, address_of};
-use distribkv_edge::scope::port::{Port, Role};
 
 /// The validity of a generated certificate.
 const VALID_DAYS: i64 = 3650;
@@ -107,58 +104,8 @@ pub fn load(setup: &Setup, directory: &Directory, needed: Generated) -> Result<N
     Ok(tls)
 }
 
-/// The warnings for unused cipher suites, and for a node that other hosts can reach in plain text.
-pub fn warnings(settings: &Settings, addresses: &[(SocketAddr, Port)], has_members: bool) -> Vec<String> {
-    let (node, mut warnings) = (&settings.node, Vec::new());
-    if let Some((_, unused)) = protocols(node).ok().filter(|(_, unused)| !unused.is_empty()) {
-        warnings.push(format!("not using these of --cipher-suites: {}", unused.join(", ")));
-    }
-    if node.peer_tls_optional {
-        let text = "accepting peers in plain text: any host that reaches this port can pose as a node and \
-                    bypass access control; once all nodes have --peer-cert-file, restart them without \
-                    --peer-tls-optional";
-        warnings.push(text.into());
-    }
-    if node.peer_auto_tls {
-        let text =
-            "--peer-auto-tls only encrypts: any host that reaches the port for peers can pose as a node";
-        warnings.push(text.into());
-    }
-    let mut remote = addresses.to_vec();
-    remote.retain(|(address, _)| !address.ip().to_canonical().is_loopback());
-    let is_plain = |port: &Port| port.allows_plain_text || node.cert_file.is_none();
-    let is_for_clients = |port: &Port| matches!(port.role, Role::All | Role::Clients | Role::Http);
-    if let Some((address, _)) = remote.iter().find(|(_, port)| is_for_clients(port) && is_plain(port)) {
-        warnings.push(format!(
-            "serving clients on {address} without TLS: data and passwords are readable on the network; set \
-             --cert-file and --key-file, and use https in a URL"
-        ));
-    }
-    let has_plain_links = node.peer_cert_file.is_none() && (settings.cluster.peers.len() > 1 || has_members);
-    let for_peers = remote.iter().find(|(_, port)| matches!(port.role, Role::All | Role::Peers));
-    if let (true, Some((address, _))) = (has_plain_links, for_peers) {
-        warnings.push(format!(
-            "accepting peers on {address} without TLS: any host that reaches this port can pose as a node \
-             and bypass access control; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
-        ));
-    }
-    warnings
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn plain_text_is_reported_unless_the_node_listens_on_loopback() {
-        let warnings = |node: &str, address: &str| {
-            let text = format!("[cluster]\npeers = 'a:1,b:1'\n[node]\n{node}");
-            let settings = Settings::of_layers(&[("test".into(), text)]).expect("valid settings");
-            super::warnings(&settings, &[(address.parse().expect("an address"), Port::default())], false)
-        };
-        assert!(warnings("", "127.0.0.1:1").is_empty() && warnings("", "[::1]:1").is_empty());
-        assert_eq!(warnings("", "0.0.0.0:1").len(), 2);
-        assert!(warnings("cert_file = 'a'", "10.0.0.1:1").concat().starts_with("accepting peers"));
-        assert!(warnings("cert_file = 'a'\npeer_cert_file = 'a'", "10.0.0.1:1").is_empty());
-    }
+/// The warning for the cipher suites that are not used.
+pub fn unused_suites(node: &Node) -> Option<String> {
+    let (_, unused) = protocols(node).ok().filter(|(_, unused)| !unused.is_empty())?;
+    Some(format!("not using these of --cipher-suites: {}", unused.join(", ")))
 }

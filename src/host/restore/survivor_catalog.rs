@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
@@ -19,6 +20,7 @@ use distribkv_cluster::place::system_group;
 use distribkv_env::Env;
 use distribkv_log::Identity;
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
+use distribkv_state::auth::{Head, POLICY_KEY};
 
 use super::error::RestoreError;
 use super::progress::WorkCounter;
@@ -64,6 +66,26 @@ impl SourceDirectories {
         let all = from.open(env).await?;
         let (scan, catalog) = from.scan(env, &settings, &all, &WorkCounter::new(&drop)).await?;
         rank(&scan, from.rules(&settings, catalog.as_ref())).map(drop)
+    }
+
+    /// Whether access control is on after all entries of a directory. Writes nothing, and its node may run.
+    pub async fn has_access_control<E: Env>(
+        env: &E,
+        settings: &Settings,
+        dir: &Path,
+    ) -> Result<bool, RestoreError> {
+        let (mut settings, from) = (settings.clone(), Self::one(dir));
+        (settings.node.snapshot_bytes_max, settings.node.data_dir) = (u64::MAX, Some(dir.into()));
+        let (all, counter) = (from.open(env).await?, WorkCounter::new(&drop));
+        let (scan, catalog) = from.scan(env, &settings, &all, &counter).await?;
+        let group = system_group(settings.cluster.shards);
+        let system = Candidates::of(&scan, group, from.rules(&settings, catalog.as_ref()));
+        let system = system.ok_or_else(|| refusal("the directory has no copy of the system group".into()))?;
+        let (_, source) = system.take(env, &counter, &mut Vec::new()).await?;
+        let Some(head) = logged_value(env, &settings, &source, &counter, POLICY_KEY).await? else {
+            return Ok(false);
+        };
+        Ok(Head::decode(&head).map_err(|error| RestoreError::Damaged(error.to_string()))?.is_enabled())
     }
 
     /// Chooses and verifies a copy of each group. Fails if a shard has none.
@@ -139,7 +161,9 @@ impl SourceDirectories {
         let mut logged = None;
         if let Some(system) = Candidates::of(&scan, group, self.rules(settings, stored)) {
             let (_, source) = system.take(env, counter, &mut Vec::new()).await?;
-            logged = logged_catalog(env, settings, &all[0].identity, &source, counter).await?;
+            let key = Catalog::key(all[0].identity.cluster).into();
+            logged =
+                logged_value(env, settings, &source, counter, key).await?.and_then(|it| Catalog::decode(&it));
         }
         let catalog = newest(stored.into_iter().chain(&logged));
         if keyspaces_of(catalog) != keyspaces_of(stored) {
@@ -184,18 +208,17 @@ fn keyspaces_of(catalog: Option<&Catalog>) -> Keyspaces {
     catalog.map(|it| it.keyspaces().clone()).unwrap_or_default()
 }
 
-/// The catalog in a copy of the system group, after all its entries.
-async fn logged_catalog<E: Env>(
+/// A value in a copy of the system group, after all its entries.
+async fn logged_value<E: Env>(
     env: &E,
     settings: &Settings,
-    identity: &Identity,
     source: &ShardSource,
     counter: &WorkCounter<'_>,
-) -> Result<Option<Catalog>, RestoreError> {
+    key: Bytes,
+) -> Result<Option<Bytes>, RestoreError> {
     let dir = settings.data_dir();
     env.create_dir(&dir).await.map_err(|source| RestoreError::Write { path: dir.clone(), source })?;
-    let shard = system_group(identity.shards);
+    let shard = system_group(settings.cluster.shards);
     let (replay, _) = NewShard { env, settings, dir: &dir, shard, counter }.replay(source).await?;
-    let value = replay.0.get(Catalog::key(identity.cluster).into()).await?;
-    Ok(value.as_deref().and_then(Catalog::decode))
+    replay.0.get(key).await
 }

@@ -13,6 +13,7 @@
 //! | [`setup`], [`url`] | the result of the merge: what a node runs with |
 //! | [`directory`], [`stored`] | finds the store, locks it and reads it |
 //! | [`plan`], `founders`, `owner`, `join`, [`answers`] | the decision |
+//! | [`exposure`] | what the listeners give to other hosts; refuses a node that could serve nobody |
 //! | [`founding`], [`replacement`] | the files that a start writes before its executors run |
 //!
 //! `kvserver` and the simulator carry a plan out. `kvserver --dry-run` prints it.
@@ -25,6 +26,7 @@
 
 pub mod answers;
 pub mod directory;
+pub mod exposure;
 mod founders;
 pub mod founding;
 mod join;

@@ -43,6 +43,8 @@ pub struct Setup {
     pub is_forced: bool,
     /// `--serve-alone`.
     pub serves_alone: bool,
+    /// Whether the start turns access control on.
+    pub has_root_password: bool,
     pub listeners: Vec<(Place, Port)>,
     /// In the order of the ids.
     pub members: Vec<Option<Member>>,

@@ -1,5 +1,6 @@
 //! Mistyped and hasty changes, and the texts that help an operator on.
 
+use crate::processes::network::PrivateNetwork;
 use crate::processes::{Cluster, QUICK_FLAGS, free_port};
 
 #[tokio::test]
@@ -84,8 +85,10 @@ async fn a_deleted_directory_is_not_reported_as_a_fault_of_the_disk() {
 }
 
 #[tokio::test]
-async fn adding_to_a_protected_cluster_without_tls_for_peers_gives_a_warning() {
-    let cluster = Cluster::elastic(1).await;
+async fn adding_to_a_protected_cluster_with_open_links_gives_a_warning() {
+    let Some(network) = PrivateNetwork::enter().await else { return };
+    let mut cluster = network.cluster(1);
+    cluster.start_all_with(|_, command| _ = command.arg("--insecure")).await;
     assert!(!cluster.kvctl("member add a --peer-urls 127.0.0.9:1").await.output.contains("no TLS for peers"));
     cluster.kvctl("user add root:secret").await.assert_prints(&[]);
     cluster.kvctl("auth enable").await.assert_prints(&[]);

@@ -46,6 +46,7 @@ pub mod kvctl;
 pub mod load;
 pub mod loadgen;
 pub mod permit;
+pub mod network;
 pub mod relay;
 pub mod sample;
 pub mod skip;

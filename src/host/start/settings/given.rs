@@ -130,11 +130,14 @@ fn flag_of(arg: &OsStr) -> Option<(&str, Option<&OsStr>)> {
     Some((name, parts.next().map(OsStr::from_bytes)))
 }
 
-/// The variables `ETCD_*` that are not empty, in order.
+/// The variables `ETCD_*` and `DISTRIBKV_INSECURE` that are not empty, in order.
 pub fn variables(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<Given> {
     let given = all.filter(|(_, value)| !value.is_empty()).filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
-        let row = etcd_row(&name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"));
+        let row = match &name[..] {
+            "DISTRIBKV_INSECURE" => flag_row("insecure")?,
+            _ => etcd_row(&name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-")),
+        };
         Some(Given { row, value, toml: None, source: Source::Variable, name })
     });
     let mut given: Vec<_> = given.collect();

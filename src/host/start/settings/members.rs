@@ -1,11 +1,13 @@
 //! The listeners and the addresses of each kind of node: with `--peers`, with `--join`, and with etcd's
 //! settings.
 
+use distribkv_cluster::config::Node;
 use distribkv_cluster::members::{address_of, is_unspecified};
 use distribkv_edge::members::Member;
 use distribkv_edge::scope::port::{Port, Role};
 
 use super::sources::Sources;
+use crate::host::start::exposure;
 use crate::host::start::setup::{self, Advertised, Founders, Listed, Origin, Setup, peer_url};
 use crate::host::start::url::{Place, Url, texts};
 
@@ -86,20 +88,30 @@ impl Sources {
     fn add_listeners(&self, setup: &mut Setup) -> Result<(), String> {
         let mut listened = None;
         if setup.has_member_dir {
-            setup.listeners = self.listeners(Some(CLIENT_URL_DEFAULT), Some(setup::PEER_URL_DEFAULT))?;
+            setup.listeners = self.listeners(
+                &setup.settings.node,
+                Some(CLIENT_URL_DEFAULT),
+                Some(setup::PEER_URL_DEFAULT),
+            )?;
             let first = setup.listeners.iter().find_map(|(place, _)| place.address());
             setup.settings.node.listen = first.filter(|it| !it.ends_with(":0")).map(Into::into);
             listened = self.urls("listen-client-urls", Some(CLIENT_URL_DEFAULT))?;
         } else {
-            setup.listeners = vec![(Place::Tcp(setup.settings.listen().into()), Port::default())];
-            setup.listeners.extend(self.listeners(None, None)?);
+            let port = exposure::port(&setup.settings.node, Role::All, false);
+            setup.listeners = vec![(Place::Tcp(setup.settings.listen().into()), port)];
+            setup.listeners.extend(self.listeners(&setup.settings.node, None, None)?);
         }
         setup.own.client_urls = self.urls("advertise-client-urls", None)?.or(listened).as_deref().map(texts);
         Ok(())
     }
 
     /// The listeners of all lists, with these defaults. URLs of one list with the same address share one.
-    fn listeners(&self, clients: Option<&str>, peers: Option<&str>) -> Result<Vec<(Place, Port)>, String> {
+    fn listeners(
+        &self,
+        node: &Node,
+        clients: Option<&str>,
+        peers: Option<&str>,
+    ) -> Result<Vec<(Place, Port)>, String> {
         let mut listeners = Vec::<(Place, Port)>::new();
         for (name, role, default) in [
             ("listen-client-urls", Role::Clients, clients),
@@ -107,11 +119,11 @@ impl Sources {
             ("listen-metrics-urls", Role::Metrics, None),
             ("listen-peer-urls", Role::Peers, peers),
         ] {
-            for url in self.urls(name, default)?.into_iter().flatten() {
-                let allows_plain_text = !url.is_tls && role != Role::Peers;
-                match listeners.iter_mut().find(|(place, port)| *place == url.place && port.role == role) {
-                    Some((_, port)) => port.allows_plain_text |= allows_plain_text,
-                    None => listeners.push((url.place, Port { role, allows_plain_text })),
+            let urls = self.urls(name, default)?.unwrap_or_default();
+            for url in &urls {
+                let is_plain = urls.iter().any(|other| other.place == url.place && !other.is_tls);
+                if !listeners.iter().any(|(place, port)| *place == url.place && port.role == role) {
+                    listeners.push((url.place.clone(), exposure::port(node, role, is_plain)));
                 }
             }
         }

@@ -72,6 +72,7 @@ impl Sources {
         let settings = sources::merge(self.applying())?;
         let mut setup = Setup { warnings: self.notices(&settings), settings, is_forced, ..Setup::default() };
         setup.warnings.extend(token_notice);
+        setup.has_root_password = self.get("root-password").or(self.get("root-password-file")).is_some();
         setup.serves_alone = self.parsed("serve-alone", given::switch)? == Some(true);
         let Settings { cluster, node } = &mut setup.settings;
         let nodes = self.parsed("nodes-on-host", number::<NonZeroU64>)?;

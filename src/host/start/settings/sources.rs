@@ -18,6 +18,9 @@ use super::etcd_file;
 use super::given::{Given, Source};
 use super::table::{Kind, Protects, Row, etcd_row, rows};
 
+/// The flags of etcd that must not be empty. An empty password would leave the node open.
+const NEED_VALUES: [&str; 4] = ["name", "initial-cluster-state", "root-password", "root-password-file"];
+
 pub struct Sources {
     pub(super) all: Vec<Given>,
     /// The flags of etcd without a value, which count as unset.
@@ -41,7 +44,7 @@ impl Sources {
             _ => !row.etcd.is_empty() && row.key.is_empty(),
         };
         let empty: Vec<_> = all.extract_if(.., |it| it.value.is_empty() && may_be_unset(it.row)).collect();
-        if let Some(given) = empty.iter().find(|it| matches!(it.row.flag, "name" | "initial-cluster-state")) {
+        if let Some(given) = empty.iter().find(|it| NEED_VALUES.contains(&it.row.flag)) {
             return Err(format!("{given} needs a value"));
         }
         let mut sources = Self { all, empty, files: Vec::new(), has_peers: false };

@@ -101,7 +101,7 @@ const DISCOVERY: Kind = Unsupported(&[], "each node would found a cluster of its
 pub const SECTIONS: [(&str, &[Row]); 4] = [
     ("Node options", NODE),
     ("Further options", FURTHER),
-    ("TLS", TLS),
+    ("Security", SECURITY),
     ("Flags of etcd, in place of --peers and --id (also as ETCD_* variables)", ETCD),
 ];
 
@@ -178,7 +178,7 @@ const FURTHER: &[Row] = &[
     shared("auth-token-ttl", Interval("S"), "Time after which an unused token expires")
         .sets("node.auth_token_ttl_s").on_all_nodes(),
     shared("enable-grpc-gateway", BOOL, "Serve the etcd API as JSON under /v3 [default: true]")
-        .sets("node.enable_grpc_gateway"),
+        .sets("node.enable_grpc_gateway").on_all_nodes(),
     flag("keyspace-port-offset", N, "Add this number to the port of each keyspace, if several nodes share a \
         host").sets("node.keyspace_port_offset"),
     shared("log-format", Text("text|json"), "Log format").sets("node.log_format"),
@@ -200,7 +200,13 @@ const FURTHER: &[Row] = &[
 ];
 
 #[rustfmt::skip]
-const TLS: &[Row] = &[
+const SECURITY: &[Row] = &[
+    shared("root-password-file", PATH, "If access control is off, give the user root the password in the \
+        first line of this file, and turn it on")
+        .sets("node.root_password_file").protects(Yes).on_all_nodes(),
+    flag("insecure", BOOL, "Let every host that reaches this node use it without credentials, and join as a \
+        node. TLS and access control still apply if they are on. Also DISTRIBKV_INSECURE=1")
+        .sets("node.insecure").on_all_nodes(),
     shared("cert-file", PATH, "Certificate for clients (PEM), followed by its intermediate CAs. Clients must \
         then use TLS. All TLS files are reloaded when they change")
         .sets("node.cert_file").protects(Yes).on_all_nodes(),
@@ -211,7 +217,7 @@ const TLS: &[Row] = &[
     shared("client-cert-auth", BOOL, "Use the common name of a client's certificate as its user name. Needs \
         --trusted-ca-file").sets("node.client_cert_auth").protects(StaysOn).on_all_nodes(),
     shared("client-cert-allowed-cn", NAMES, "Accept only clients with one of these common names")
-        .sets("node.client_cert_allowed_cn").protects(NoMoreNames),
+        .sets("node.client_cert_allowed_cn").protects(NoMoreNames).on_all_nodes(),
     shared("client-cert-allowed-hostname", NAMES, "Accept only clients with a certificate for one of these \
         hosts").sets("node.client_cert_allowed_hostname").protects(NoMoreNames).on_all_nodes(),
     shared("client-crl-file", PATH, "Refuse the client certificates in this revocation list (DER or PEM)")
@@ -234,9 +240,9 @@ const TLS: &[Row] = &[
     shared("peer-crl-file", PATH, "Refuse the peer certificates in this revocation list (DER or PEM)")
         .sets("node.peer_crl_file").protects(SameFile).on_all_nodes(),
     shared("peer-client-cert-file", PATH, "Certificate for outgoing links, in place of --peer-cert-file. All \
-        nodes need one").sets("node.peer_client_cert_file").protects(Yes),
+        nodes need one").sets("node.peer_client_cert_file").protects(Yes).on_all_nodes(),
     shared("peer-client-key-file", PATH, "Private key of --peer-client-cert-file")
-        .sets("node.peer_client_key_file").protects(Yes),
+        .sets("node.peer_client_key_file").protects(Yes).on_all_nodes(),
     shared("peer-auto-tls", BOOL, "Without --peer-cert-file: encrypt links with a generated certificate. \
         Peers are not verified").sets("node.peer_auto_tls").protects(Yes).on_all_nodes(),
     flag("peer-tls-optional", BOOL, "Use plain text with nodes that have no --peer-cert-file. To turn on TLS \
@@ -247,7 +253,7 @@ const TLS: &[Row] = &[
     shared("tls-min-version", TEXT, "Lowest version for clients and peers: TLS1.2, the default, or TLS1.3")
         .sets("node.tls_min_version").protects(NoLower).on_all_nodes(),
     shared("tls-max-version", TEXT, "Highest version for clients and peers: TLS1.2, or TLS1.3, the default")
-        .sets("node.tls_max_version").protects(Yes),
+        .sets("node.tls_max_version").protects(Yes).on_all_nodes(),
 ];
 
 #[rustfmt::skip]
@@ -267,13 +273,13 @@ const ETCD: &[Row] = &[
     shared("config-file", Member("FILE"), "Settings of etcd in YAML").on_all_nodes(),
     shared("force-new-cluster", BOOL, "Continue alone with the data of this member"),
     shared("root-password", Secret, "").on_all_nodes(),
-    shared("root-password-file", Text(""), "").on_all_nodes(),
-    shared("auth-token", Secret, ""),
+    shared("auth-token", Secret, "").on_all_nodes(),
     shared("ca-file", Unsupported(&[], "use --trusted-ca-file"), "").on_all_nodes(),
     shared("peer-ca-file", Unsupported(&[], "use --peer-trusted-ca-file"), "").on_all_nodes(),
     shared("host-whitelist", Unsupported(&["*"], "a node does not check the Host header; use TLS"), "")
         .on_all_nodes(),
-    shared("bcrypt-cost", Unsupported(&["4", "5", "6", "7", "8", "9", "10"], "the cost is always 10"), ""),
+    shared("bcrypt-cost", Unsupported(&["4", "5", "6", "7", "8", "9", "10"], "the cost is always 10"), "")
+        .on_all_nodes(),
     shared("proxy", Unsupported(&["off"], "a node is no proxy, and would found a cluster"), ""),
     shared("discovery", DISCOVERY, ""),
     shared("discovery-srv", DISCOVERY, ""),

@@ -125,6 +125,10 @@ Node {
     cipher_suites: Vec<String> = Vec::new();
     tls_min_version: Option<String> = None;
     tls_max_version: Option<String> = None;
+    /// Its first line is the password with which a start turns access control on.
+    root_password_file: Option<PathBuf> = None => "read::path";
+    /// Whether the listeners that other hosts reach accept clients and links without credentials.
+    insecure: bool = false;
 
     enable_grpc_gateway: bool = true;
     /// Is added to the port of each keyspace, so that several nodes can share a host.

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_state::auth::{Certificate, Claims, Denied, Policy, Rights, SessionKey, User, is_same_secret};
 
-use super::ClientInfo;
 use super::error::AccessError;
 use super::tokens::Tokens;
+use super::{ClientInfo, Origin};
 
 /// The client of a call, with its token. Cloning is cheap: it is a handle.
 #[derive(Clone)]
@@ -33,6 +33,17 @@ impl Caller {
 
     pub(crate) fn client(&self) -> &ClientInfo {
         &self.0.client
+    }
+
+    #[inline]
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.0.client.origin == Origin::Stranger
+    }
+
+    /// The check while access control is off.
+    #[inline]
+    pub(super) fn check_origin(&self) -> Result<(), AccessError> {
+        if self.is_stranger() { Err(AccessError::Stranger) } else { Ok(()) }
     }
 
     /// The kind of credential, and the user that it names. A token names one once its signature is verified.
@@ -68,14 +79,14 @@ impl Caller {
         self.0.claims.get().is_some_and(|claims| expiry_of(claims) <= unix_time_ms())
     }
 
-    /// Checks a requirement, if the policy is enabled.
+    /// Checks a requirement if the policy is enabled, and else the origin.
     pub(crate) fn check(
         &self,
         policy: &Policy,
         requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
     ) -> Result<(), AccessError> {
         if !policy.is_enabled() {
-            return Ok(());
+            return self.check_origin();
         }
         let rights = match (&self.0.token, &self.0.client.common_name) {
             (Some(token), _) => self.rights_of_token(token, policy).ok_or(AccessError::InvalidToken)?,

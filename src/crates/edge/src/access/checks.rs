@@ -55,7 +55,13 @@ impl Access {
         &self.node
     }
 
-    /// Whether every request is permitted without a wait and without a check.
+    /// Whether every request of this caller is permitted without a wait and without a check.
+    #[inline]
+    pub(crate) fn is_off_for(&self, caller: &Caller) -> bool {
+        self.node.is_off() && !caller.is_stranger()
+    }
+
+    /// Whether a check needs no wait for the policy.
     #[inline]
     pub(crate) fn is_off(&self) -> bool {
         self.node.is_off()
@@ -114,7 +120,7 @@ impl Access {
         self.cached.borrow()
     }
 
-    /// Checks a requirement, if access control is on.
+    /// Checks a requirement if access control is on, and else the origin.
     #[inline]
     pub(crate) fn check(
         &self,
@@ -122,7 +128,7 @@ impl Access {
         requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
     ) -> Result<(), AccessError> {
         if self.node.is_off() {
-            return Ok(());
+            return caller.check_origin();
         }
         match &*self.node_policy() {
             NodePolicy::Known(Stored { policy, .. }) => caller.check(policy, requirement),
@@ -141,7 +147,7 @@ impl Access {
     /// Checks a new call before its request is read. With access control off, a token is ignored.
     #[inline]
     pub(crate) fn admit(&self, caller: &Caller, method: Method) -> Result<(), AccessError> {
-        if self.node.is_off() {
+        if self.is_off_for(caller) {
             return Ok(());
         }
         self.admit_by(caller, method)
@@ -162,7 +168,8 @@ impl Access {
             // The scripts that set the password list the members without it.
             _ if matches!(method, Method::Etcd(EtcdMethod::MemberList))
                 && self.node.expects_root()
-                && self.keyspace.is_none() =>
+                && self.keyspace.is_none()
+                && !caller.is_stranger() =>
             {
                 Ok(())
             }

@@ -9,6 +9,10 @@ use distribkv_state::auth::{Denied, Refusal, UnreadablePolicy};
 
 use crate::grpc::{Code, Status};
 
+const STRANGER: &str = "this port serves only a verified client certificate or a login, and access control \
+    is off. Start the node with --trusted-ca-file for certificates, or with --root-password-file for logins. \
+    With --insecure it serves everyone";
+
 /// Why access was refused, or the policy was not read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessError {
@@ -16,6 +20,8 @@ pub enum AccessError {
     UnknownPolicy,
     /// The call has neither a token nor a certificate.
     NoCredentials,
+    /// Access control is off, so a stranger cannot log in.
+    Stranger,
     /// The token is malformed, expired or revoked.
     InvalidToken,
     /// The common name of the certificate is not a user.
@@ -57,6 +63,7 @@ impl From<AccessError> for Status {
                 Code::Unauthenticated,
                 format!("{ACCESS_CONTROL_ON}: log in as a user (--user), or use a client certificate"),
             ),
+            AccessError::Stranger => (Code::PermissionDenied, format!("{PERMISSION_DENIED}: {STRANGER}")),
             AccessError::InvalidToken => {
                 (Code::Unauthenticated, format!("{INVALID_TOKEN} or has expired: log in again"))
             }

@@ -27,7 +27,7 @@ pub(crate) fn of_access(error: AccessError) -> Status {
         AccessError::TooManyLogins => error::too_many_requests(),
         AccessError::Refused(refusal) => of_refusal(refusal),
         AccessError::Failed(failure) => error::of_failure(&failure),
-        AccessError::UnknownPolicy | AccessError::Unreadable => error.into(),
+        AccessError::UnknownPolicy | AccessError::Unreadable | AccessError::Stranger => error.into(),
     }
 }
 

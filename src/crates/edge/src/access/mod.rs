@@ -16,18 +16,20 @@
 //! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
 //! | `methods` | the requirement of each method, and how fresh a policy its check needs |
 //! | `client_info`, `etcd_error` | the facts that a connection provides; the failures in the words of etcd |
+//! | `exposure` | what the settings of the node open to other hosts |
 //! | `audit` | the audit log |
 //!
 //! Invariants:
 //! - A node that does not know the policy serves no keys. Calls wait for it within their deadline.
 //! - A write or a linearizable read is checked against every change that was committed before it arrived.
 //! - A check uses the newest policy of its node, also within a stream that was opened earlier.
-//! - With access control off, a check is one atomic load.
+//! - With access control off, a check is one atomic load. An [`Origin::Stranger`] then fails every check.
 
 mod accounts;
 mod caller;
 mod checks;
 mod error;
+mod exposure;
 mod first_root;
 mod methods;
 mod node;
@@ -42,9 +44,10 @@ pub(crate) mod etcd_error;
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
 pub(crate) use checks::check_request;
-pub use client_info::ClientInfo;
+pub use client_info::{ClientInfo, Origin};
 pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;
+pub use exposure::Exposure;
 pub use first_root::create_root;
 pub(crate) use methods::{Freshness, Requirement, may_be_linearizable};
 pub use node::{NodeAccess, NodePolicy, Stored};

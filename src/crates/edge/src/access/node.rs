@@ -1,7 +1,7 @@
 //! The part of access control that the cores of a node share: the current policy, and logins.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use distribkv_base::ids::Revision;
@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::accounts::Accounts;
 use super::error::AccessError;
+use super::exposure::Exposure;
 use super::passwords::{Account, Login, Passwords, random_bytes};
 use super::tokens::Tokens;
 
@@ -46,6 +47,7 @@ pub struct NodeAccess {
     /// Whether the node was started with a password for root, and whether it still waits for its effect.
     expects_root: AtomicBool,
     awaits_root: AtomicBool,
+    exposure: OnceLock<Exposure>,
     node_policy: watch::Sender<NodePolicy>,
     passwords: Passwords,
     accounts: Accounts,
@@ -76,6 +78,7 @@ impl NodeAccess {
             was_ever_on: AtomicBool::new(false),
             expects_root: AtomicBool::new(false),
             awaits_root: AtomicBool::new(false),
+            exposure: OnceLock::new(),
             node_policy,
             passwords: Passwords::new(),
             accounts: Accounts::default(),
@@ -132,6 +135,15 @@ impl NodeAccess {
     /// The policy that the node enforces, if it knows one.
     pub fn policy(&self) -> Option<Stored> {
         if let NodePolicy::Known(stored) = self.node_policy() { Some(stored) } else { None }
+    }
+
+    /// Only before the node starts.
+    pub fn set_exposure(&self, exposure: Exposure) {
+        assert!(self.exposure.set(exposure).is_ok(), "the exposure is set once, before its first use");
+    }
+
+    pub fn exposure(&self) -> &Exposure {
+        self.exposure.get_or_init(Exposure::default)
     }
 
     /// Admits no call until [`create_root`](super::create_root) has ended. Only before the node starts.

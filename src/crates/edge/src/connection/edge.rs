@@ -152,7 +152,8 @@ impl<E: Env, S: Store> Edge<E, S> {
         on_peer: impl Fn(TcpIo) + Clone + 'static,
     ) {
         let handshakes = Rc::new(Handshakes::new(self.scope().limits().handshakes_max));
-        let acceptor = Acceptor::new(self, Entrance { port, keyspace: None }, handshakes, Rc::new(on_peer));
+        let acceptor =
+            Acceptor::new(self, Entrance::new(&listener, port, None), handshakes, Rc::new(on_peer));
         or(async { _ = self.scope().closing().begun().await }, acceptor.run(listener)).await;
     }
 

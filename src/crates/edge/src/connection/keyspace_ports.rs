@@ -75,7 +75,7 @@ impl Ports {
     fn listen<E: Env, S: Store>(&self, edge: &Edge<E, S>, port: u16) -> Result<Drain, String> {
         let closed = Drain::default();
         for (listener, settings) in edge.scope().keyspace_ports().borrow().bind(port)? {
-            let entrance = Entrance { port: settings, keyspace: Some(port) };
+            let entrance = Entrance::new(&listener, settings, Some(port));
             let ended = or(closed.begun(), edge.scope().closing().begun());
             let acceptor = Acceptor::new(edge, entrance, Rc::clone(&self.handshakes), Rc::new(drop));
             edge.scope().env().spawn(or(async { _ = ended.await }, acceptor.run(listener)));

@@ -29,7 +29,7 @@ use super::affinity::{Affinity, Load};
 use super::transport::{Accepted, MovingIo, TcpIo};
 use super::web_streams::WebStreams;
 use super::{Edge, Paused, serve};
-use crate::access::ClientInfo;
+use crate::access::{ClientInfo, Origin};
 use crate::keyspace::Store;
 use crate::scope::binding::Choice;
 use crate::scope::port::Role;
@@ -123,6 +123,7 @@ struct Guest {
     address: Option<IpAddr>,
     common_name: Option<String>,
     is_tls: bool,
+    origin: Origin,
     /// It is dropped if the connection ends.
     way_back: oneshot::Sender<Moving>,
 }
@@ -198,9 +199,10 @@ async fn visit<E: Env, S: Store>(
         Err(io) => return Some((*io, paused)),
     };
     let (way_back, returned) = oneshot::channel();
-    let ClientInfo { address, common_name, is_tls } = web.client().clone();
+    let ClientInfo { address, common_name, is_tls, origin } = web.client().clone();
     let (connection, common_name) = ((io, paused), common_name.as_deref().map(str::to_owned));
-    let guest = Guest { connection, keyspace, role: web.role(), address, common_name, is_tls, way_back };
+    let guest =
+        Guest { connection, keyspace, role: web.role(), address, common_name, is_tls, origin, way_back };
     arrival.send(Arrival::Guest(Box::new(guest)));
     let (io, paused) = returned.await.ok()?;
     let mut io = TcpIo::from(io);
@@ -210,14 +212,14 @@ async fn visit<E: Env, S: Store>(
 
 /// Serves a connection of another core if there is room, and sends it back unless it ends here.
 async fn receive_guest<E: Env, S: Store>(edge: Edge<E, S>, guest: Guest) {
-    let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
+    let Guest { connection, keyspace, role, address, common_name, is_tls, origin, way_back } = guest;
     let Moves { guests, load, .. } = edge.moves();
     let has_room =
         guests.get() < GUESTS_MAX && (connection.1.shard.is_some() || !load.is_busy(edge.scope().env()));
     let leaving = if let Some(chosen) = edge.chosen(keyspace)
         && has_room
     {
-        let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
+        let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls, origin };
         guests.update(|guests| guests + 1);
         let leaving = serve_guest(&chosen, connection, Rc::new(WebStreams::new(info, role))).await;
         guests.update(|guests| guests - 1);

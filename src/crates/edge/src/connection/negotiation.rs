@@ -3,6 +3,7 @@
 //! Invariants:
 //! - If links must use TLS, only a handshake with the peer certificates leads to a link. Such a handshake
 //!   never leads to a client's service.
+//! - A listener that other hosts reach accepts no link in plain text, unless the operator has opened it.
 //! - If clients use TLS, no request in plain text is executed, except on a port that allows it.
 //! - A refused connection is sent the reason in its own protocol, and the reason is logged.
 //!
@@ -25,7 +26,7 @@ use super::handshakes::{Handshake, Stage};
 use super::protocol::{Protocol, classify};
 use super::refusal::Refusal;
 use super::transport::TcpIo;
-use crate::access::ClientInfo;
+use crate::access::{ClientInfo, Origin};
 use crate::keyspace::Store;
 use crate::scope::port::{Entrance, Role};
 use crate::scope::selection::Selection;
@@ -88,12 +89,18 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
         protocol.is_served_by(role)
     }
 
-    async fn negotiate(&mut self, Entrance { port, keyspace }: Entrance) -> Option<Identified<E, S>> {
+    async fn negotiate(&mut self, entrance: Entrance) -> Option<Identified<E, S>> {
+        let Entrance { port, keyspace, is_local } = entrance;
+        let origin = match (is_local, port.is_open_to_clients) {
+            (true, _) => Origin::Local,
+            (false, true) => Origin::Trusted,
+            (false, false) => Origin::Stranger,
+        };
         let protocol =
             read_protocol(self.io).await.filter(|protocol| self.is_served(*protocol, port.role))?;
         let mut selection = Selection { port: keyspace, ..Selection::default() };
         if protocol == Protocol::Tls {
-            let (protocol, info, server_name) = Box::pin(self.negotiate_tls())
+            let (protocol, info, server_name) = Box::pin(self.negotiate_tls(origin))
                 .await
                 .filter(|(inner, ..)| self.is_served(*inner, port.role))?;
             if protocol != Protocol::Other && port.role != Role::Metrics {
@@ -102,7 +109,7 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
             return Some((protocol, info, self.negotiate_keyspace(protocol, selection).await?));
         }
         let needs_tls = match protocol {
-            Protocol::Other => self.edge.has_peer_tls(),
+            Protocol::Other => self.edge.has_peer_tls() || !(is_local || port.is_open_to_links),
             _ => self.edge.has_client_tls() && !port.allows_plain_text,
         };
         if needs_tls {
@@ -110,7 +117,7 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
             return None;
         }
         let edge = self.negotiate_keyspace(protocol, selection).await?;
-        Some((protocol, ClientInfo { address: Some(self.from), ..ClientInfo::default() }, edge))
+        Some((protocol, ClientInfo { address: Some(self.from), origin, ..ClientInfo::default() }, edge))
     }
 
     async fn negotiate_keyspace(
@@ -136,7 +143,7 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
     }
 
     /// Returns the server name too.
-    async fn negotiate_tls(&mut self) -> Option<(Protocol, ClientInfo, Option<String>)> {
+    async fn negotiate_tls(&mut self, mut origin: Origin) -> Option<(Protocol, ClientInfo, Option<String>)> {
         let (scope, handshake) = (self.edge.scope(), self.handshake);
         let tls = scope.tls().borrow().clone();
         let on_turn = |turn| {
@@ -153,8 +160,11 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
             }
         };
         let server_name = session.server_name();
+        if origin == Origin::Stranger && session.is_verified() {
+            origin = Origin::Trusted;
+        }
         self.io.encrypt(session);
-        let info = ClientInfo { address: Some(self.from), common_name: None, is_tls: true };
+        let info = ClientInfo { address: Some(self.from), common_name: None, is_tls: true, origin };
         let Remote::Client { common_name, is_http2 } = remote else {
             return Some((Protocol::Other, info, None));
         };
@@ -167,6 +177,10 @@ impl<E: Env, S: Store> Negotiation<'_, E, S> {
 
     async fn refuse_plain_text(&mut self, protocol: Protocol) {
         let reason = match protocol {
+            Protocol::Other if !self.edge.has_peer_tls() => {
+                "a peer uses plain text, but this port accepts only verified links: set --peer-cert-file, \
+                 --peer-key-file and --peer-trusted-ca-file on all nodes, or --insecure"
+            }
             Protocol::Other => "a peer uses plain text, but this node requires TLS (--peer-cert-file)",
             _ => "a client uses plain text, but this node requires TLS (--cert-file)",
         };

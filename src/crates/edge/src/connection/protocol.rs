@@ -26,7 +26,7 @@ impl Protocol {
         match self {
             Self::Preamble => role.serves_grpc(),
             Self::Http1 | Self::Http2 => role != Role::Peers,
-            Self::Other => matches!(role, Role::All | Role::Peers),
+            Self::Other => role.serves_links(),
             Self::Tls => true,
         }
     }

@@ -45,6 +45,11 @@ pub(super) async fn answer<E: Env, S: Store>(
         AuthCall::UserGet => return service.user(message.decode()?.0).await,
         AuthCall::RoleGet => return service.role(message.decode()?.0).await,
         AuthCall::AuthEnable => return service.enable(message.decode()?.0).await,
+        AuthCall::AuthDisable if call.caller.is_stranger() => {
+            let text = "access control stays on: without it, this port would refuse you. Use a client \
+                        certificate or a listener on loopback, or restart the nodes with --insecure";
+            return Err(error::etcd(Code::FailedPrecondition, text));
+        }
         AuthCall::AuthDisable => {
             message.decode().map(|(pb::AuthDisableRequest {}, held)| (Change::Disable, held))?
         }

@@ -17,7 +17,7 @@ use super::call::{Call, Response};
 use crate::access::Freshness;
 use crate::grpc::{Code, MemberCall, RawMessage, Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Store};
-use crate::members::{CatalogStore, MemberError, described, read_missing_urls, urls_of};
+use crate::members::{CatalogStore, MemberError, check_links, described, read_missing_urls, urls_of};
 use crate::scope::selection::selecting_urls;
 
 pub(super) async fn member_list<E: Env, S: Store>(
@@ -66,6 +66,7 @@ pub(super) async fn change<E: Env, S: Store>(
             Change::Update(node(id), with_schemes(peer_ur_ls)?)
         }
     };
+    check_links(&change, call.scope.access().node().exposure()).map_err(|error| status_of(call, error))?;
     let catalogs = CatalogStore::new(call.scope.env(), call.scope.store(), call.due_late());
     let (id, catalog) = catalogs.complete(&change).await.map_err(|error| status_of(call, error))?;
     catalogs.wait_until_adopted(&catalog).await;

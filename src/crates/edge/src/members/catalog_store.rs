@@ -18,6 +18,7 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
+use crate::access::Exposure;
 use crate::keyspace::Store;
 use crate::keyspace::published::Stored;
 use crate::keyspace::store::call_system_group;
@@ -41,9 +42,23 @@ pub enum MemberError {
     Unreadable,
     #[error("keyspace {0} has no leader; see `kvctl keyspace list`")]
     Leaderless(String),
+    #[error(
+        "this node accepts no links, because it cannot verify them: first restart it with --peer-cert-file, \
+         --peer-key-file and --peer-trusted-ca-file, or with --insecure"
+    )]
+    NoLinks,
     /// A call to a group failed.
     #[error("{:?}", .0.kind)]
     Failed(Failure),
+}
+
+/// Refuses a member that could never link to this node.
+pub(crate) fn check_links(change: &Change, exposure: &Exposure) -> Result<(), MemberError> {
+    if exposure.refuses_links && matches!(change, Change::Add(_)) {
+        Err(MemberError::NoLinks)
+    } else {
+        Ok(())
+    }
 }
 
 /// Reads and changes the catalog, until a deadline.

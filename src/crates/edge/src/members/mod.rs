@@ -26,8 +26,8 @@ use distribkv_env::Instant;
 use distribkv_shard::route::call::Consistency;
 
 pub use crate::keyspace::published::{Member, Members};
-pub(crate) use catalog_store::confirmation_key;
 pub use catalog_store::{CatalogStore, MemberError};
+pub(crate) use catalog_store::{check_links, confirmation_key};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};

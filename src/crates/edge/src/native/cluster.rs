@@ -56,11 +56,12 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             readings.map_err(|text| Status::new(Code::Unavailable, v1::Reason::Unspecified, text))?;
         let problems =
             readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
-        let tls = self.scope.tls().borrow();
-        let peers_unprotected =
-            (tls.is_for_clients() || !self.scope.access().is_off()) && !tls.authenticates_peers();
+        let exposure = self.scope.access().node().exposure();
+        let has_client_tls = self.scope.tls().borrow().is_for_clients();
+        let peers_unprotected = exposure.has_open_links && (has_client_tls || !self.scope.access().is_off());
+        let insecure = exposure.opt_outs.iter().map(ToString::to_string).collect();
         let io = distribkv_env::backend::Backend::of_process().name().into();
-        self.encode(&v1::ProblemsResponse { problems, peers_unprotected, io })
+        self.encode(&v1::ProblemsResponse { problems, peers_unprotected, io, insecure })
     }
 
     /// Reads the client URLs that the node lacks. The call that follows needs no quorum, so the wait is

@@ -15,7 +15,7 @@ use super::UnaryCall;
 use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
-use crate::members::{MemberError, described, urls_of};
+use crate::members::{MemberError, check_links, described, urls_of};
 use crate::scope::source::NodeView;
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
@@ -46,6 +46,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     }
 
     async fn begin_change(&self, change: &Change) -> Result<Bytes, Status> {
+        check_links(change, self.scope.access().node().exposure()).map_err(status_of)?;
         let catalogs = self.catalogs();
         let (id, catalog) = catalogs.begin(change).await.map_err(status_of)?;
         catalogs.wait_until_adopted(&catalog).await;

@@ -254,7 +254,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         | Request::Witnessed(_) => None,
     };
     // Without a check, nothing can wait before the shard, so the call needs no boxed future.
-    let is_unchecked = scope.access().is_off() && !scope.depends_on_catalog();
+    let is_unchecked = scope.access().is_off_for(caller) && !scope.depends_on_catalog();
     let answer = if is_unchecked && !session_ends::depends_on_epoch(scope, &request) {
         Answering::Sent(scope.store().call(shard, request, deadline))
     } else {

@@ -302,7 +302,9 @@ async fn read<E: Env, S: Store>(
             Guarded::Gone => return Err(CallError::Failed(Status::shutting_down())),
         };
         match decode(scope, state, message, deadline)? {
-            Some(decoded) if scope.access().is_off() && !scope.depends_on_catalog() => state.begin(decoded),
+            Some(decoded) if scope.access().is_off_for(caller) && !scope.depends_on_catalog() => {
+                state.begin(decoded)
+            }
             Some(decoded) => {
                 let mut batch = vec![decoded];
                 let end = gather(scope, state, &mut messages, &mut batch, deadline).await;

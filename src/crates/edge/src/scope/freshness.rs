@@ -232,7 +232,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {
         let known = async { wait_for_policy(scope, Freshness::Local, deadline).await.map(|()| false) };
         let is_open = async {
-            if Requirement::of(method) != Requirement::Status {
+            if Requirement::of(method) != Requirement::Status || caller.is_stranger() {
                 return std::future::pending().await;
             }
             while !scope.gatherer().has_peer_without_access_control().await {

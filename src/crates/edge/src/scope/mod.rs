@@ -333,6 +333,7 @@ impl<E: Env, S: Store> Scope<E, S> {
         let policy = self.access().node().policy();
         readings.add(Metric::EtcdAuthRevision, &[], policy.map_or(0, |stored| stored.policy.revision));
         readings.add(Metric::AccessControlOff, &[], self.access().is_off().into());
+        readings.add(Metric::Insecure, &[], (!self.access().node().exposure().opt_outs.is_empty()).into());
         readings.add(Metric::Refusals, &[], refusals.total());
         readings.add(Metric::AuditSuppressed, &[], audit.suppressed());
         readings.add(Metric::FullConnections, &[], refusals.full_connections());

@@ -27,6 +27,16 @@ pub enum Role {
 }
 
 impl Role {
+    #[must_use]
+    pub fn serves_keys(self) -> bool {
+        matches!(self, Self::All | Self::Clients | Self::Http)
+    }
+
+    #[must_use]
+    pub fn serves_links(self) -> bool {
+        matches!(self, Self::All | Self::Peers)
+    }
+
     pub(crate) fn serves_grpc(self) -> bool {
         matches!(self, Self::All | Self::Clients)
     }
@@ -48,6 +58,15 @@ pub struct Port {
     pub role: Role,
     /// Whether clients may use plain text although the node has a certificate for them.
     pub allows_plain_text: bool,
+    /// Whether the operator lets other hosts in without credentials, as clients and as nodes.
+    pub is_open_to_clients: bool,
+    pub is_open_to_links: bool,
+}
+
+/// Whether only this host can reach a listener with this address.
+#[must_use]
+pub fn is_local(address: &SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback()
 }
 
 /// The listener that a connection has used.
@@ -56,6 +75,19 @@ pub(crate) struct Entrance {
     pub(crate) port: Port,
     /// Its port in the catalog, if it selects a created keyspace.
     pub(crate) keyspace: Option<u16>,
+    /// Whether only this host can reach it.
+    pub(crate) is_local: bool,
+}
+
+impl Entrance {
+    pub(crate) fn new(listener: &TcpListener, port: Port, keyspace: Option<u16>) -> Self {
+        let is_local = match listener.local_addr() {
+            Ok(address) => is_local(&address),
+            // The error for the address of a Unix socket.
+            Err(error) => error.kind() == io::ErrorKind::InvalidInput,
+        };
+        Self { port, keyspace, is_local }
+    }
 }
 
 /// How a node serves the ports of keyspaces.
@@ -91,7 +123,7 @@ impl KeyspacePorts {
         wanted.retain(|(_, settings)| matches!(settings.role, Role::All | Role::Clients));
         // The first one wins: a wildcard that covers the others, and a listener that requires TLS.
         wanted.sort_by_key(|(it, settings)| {
-            (!it.ip().is_unspecified(), it.is_ipv4(), settings.allows_plain_text)
+            (!it.ip().is_unspecified(), it.is_ipv4(), settings.allows_plain_text, settings.is_open_to_clients)
         });
         let (mut hosts, mut listeners) = (Vec::new(), Vec::new());
         for (mut address, settings) in wanted {

@@ -11,7 +11,7 @@ use super::probes::{self, Check};
 use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
-use crate::access::ClientInfo;
+use crate::access::{ClientInfo, Origin};
 use crate::grpc::Unary;
 use crate::keyspace::Store;
 use crate::members::archivers::{self, Viewer};
@@ -70,7 +70,9 @@ pub(crate) async fn respond<E: Env, S: Store>(
             Ok(is_operator) => status_page(scope, request, is_operator).await,
             Err(refusal) => Ok(refusal),
         },
-        Route::KeyspaceMetrics if role == Role::Metrics => keyspace_metrics(scope).await,
+        Route::KeyspaceMetrics if role == Role::Metrics && client.origin == Origin::Local => {
+            keyspace_metrics(scope).await
+        }
         Route::KeyspaceMetrics => match admit(Unary::ListKeyspaces).await {
             Ok(_) => keyspace_metrics(scope).await,
             Err(refusal) => Ok(refusal),

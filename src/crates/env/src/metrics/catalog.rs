@@ -295,6 +295,8 @@ catalog! {
     Cores: Gauge distribkv_server_cores();
     /// 1 if the node knows that access control is off.
     AccessControlOff: Min distribkv_server_access_control_off();
+    /// 1 if a setting lets hosts without credentials in.
+    Insecure: Max distribkv_server_insecure();
     /// CPU time in user and kernel mode.
     CpuSeconds: Counter process_cpu_seconds_total();
     /// Memory that is in RAM.

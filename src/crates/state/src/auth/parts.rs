@@ -78,6 +78,12 @@ impl Head {
         }
     }
 
+    /// Whether access control is on. No part has a say in that.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.policy.is_enabled()
+    }
+
     /// # Panics
     /// A part is still wanted.
     #[must_use]

@@ -59,6 +59,13 @@ function showVerdict(tone, title, lines) {
 }
 
 function showHealth(status, nodes) {
+  const [tone, title, lines] = verdictOf(status, nodes);
+  const insecure = nodes.filter(node => node.summary && metric(node, "server_insecure") > 0);
+  const note = node => `Node ${node.id} is insecure: a setting lets hosts without credentials in.`;
+  showVerdict(tone, title, [...lines, ...insecure.map(note)]);
+}
+
+function verdictOf(status, nodes) {
   const { placement } = status;
   const notesOf = node => problemsOf(node).map(it => ({ ...it, text: `Node ${node.id} ${it.text}.` }));
   const ofNodes = nodes.flatMap(notesOf), notes = [...ofNodes, ...(placement ? moveNotes(placement) : [])];
@@ -71,18 +78,18 @@ function showHealth(status, nodes) {
     const isPartial = leaderless < metric(own, "server_groups") + remote.length;
     const lost = remote.filter(row => row.leader === null).length;
     if (lost > 0) lines.push(`Node ${own.id} reaches no leader of ${plural(lost, "shard")} on other nodes.`);
-    showVerdict("bad", isPartial ? "Partly unavailable" : "Unavailable", lines);
-  } else if (groups.some(group => isDown(nodes, group.leader))) {
+    return ["bad", isPartial ? "Partly unavailable" : "Unavailable", lines];
+  }
+  if (groups.some(group => isDown(nodes, group.leader))) {
     // Followers keep their leader until the election timeout.
-    showVerdict("bad", "Partly unavailable", [...lines, "Some Raft groups wait for a new leader."]);
-  } else if (lines.length > 0) {
+    return ["bad", "Partly unavailable", [...lines, "Some Raft groups wait for a new leader."]];
+  }
+  if (lines.length > 0) {
     const isChange = notes.every(note => note.tone === "accent");
     const moving = placement?.is_paused ? "Placement paused" : "Moving shards";
     const change = ofNodes.length > 0 ? "Changing members" : moving;
     const [tone, title] = isChange ? ["accent", change] : ["warn", "Degraded"];
-    showVerdict(tone, title, [...lines, "Every Raft group has a leader."]);
-  } else {
-    const line = `${plural(nodes.length, "node")} up. Every Raft group has a leader.`;
-    showVerdict("good", "Healthy", [line]);
+    return [tone, title, [...lines, "Every Raft group has a leader."]];
   }
+  return ["good", "Healthy", [`${plural(nodes.length, "node")} up. Every Raft group has a leader.`]];
 }

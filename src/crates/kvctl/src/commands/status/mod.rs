@@ -85,7 +85,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     context.format.print_rows(&output::table_of_nodes(&nodes, &groups, &problems), objects)?;
     // Scripts count the rows of the table.
     if context.format == Format::Text {
-        let of_nodes = problems.epoll_note().into_iter().chain(problems.finalize_note());
+        let of_nodes = problems.insecure_notes().chain(problems.epoll_note()).chain(problems.finalize_note());
         for text in
             of_nodes.chain(placement.iter().flat_map(Placement::notes)).chain(archivers.notes(args.all))
         {

@@ -15,6 +15,7 @@ use crate::shared::groups::Groups;
 pub struct Problems {
     texts: BTreeMap<u32, Vec<String>>,
     io: BTreeMap<u32, String>,
+    insecure: BTreeMap<u32, Vec<String>>,
     instances: BTreeMap<u32, u64>,
     features: BTreeMap<u32, v1::FeaturesResponse>,
     has_outage: bool,
@@ -35,8 +36,9 @@ impl Problems {
                 all.features.entry(status.node_id).or_insert(features);
             }
             let texts = match clerk.problems(&node.address).await {
-                Ok(Some(v1::ProblemsResponse { problems, io, .. })) => {
+                Ok(Some(v1::ProblemsResponse { problems, io, insecure, .. })) => {
                     all.io.entry(status.node_id).or_insert(io);
+                    all.insecure.entry(status.node_id).or_insert(insecure);
                     let outages = [Problem::NoLeader, Problem::Unavailable].map(Problem::name);
                     all.has_outage |= problems.iter().any(|it| outages.contains(&it.name.as_str()));
                     problems.into_iter().map(|problem| problem.text).collect()
@@ -61,6 +63,17 @@ impl Problems {
     /// The kernel interface of a node, if it has reported one.
     pub fn io_of(&self, node: u32) -> Option<&str> {
         self.io.get(&node).map(String::as_str).filter(|io| !io.is_empty())
+    }
+
+    /// The settings with which a node lets hosts without credentials in.
+    pub fn insecure_of(&self, node: u32) -> &[String] {
+        self.insecure.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    /// One line for each node with such settings.
+    pub fn insecure_notes(&self) -> impl Iterator<Item = String> {
+        let insecure = self.insecure.iter().filter(|(_, settings)| !settings.is_empty());
+        insecure.map(|(node, settings)| format!("node {node} is insecure: it has {}", settings.join(" and ")))
     }
 
     /// The instance of a node, if it has reported one.
