@@ -29,6 +29,7 @@ use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Exit, KVCTL, KVSERVER, Process, WAIT_MAX, free_port, get, new_dir, put};
 
 mod bursts;
+mod exposure;
 mod forms;
 mod issuing;
 mod peers;
