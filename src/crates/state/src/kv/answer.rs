@@ -263,9 +263,14 @@ impl LimitKind {
     }
 }
 
-/// The outcomes of the writes that ran. They stay encoded, because a session stores them.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriteOutcomes(pub(super) Bytes);
+/// The outcomes of the writes that ran.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct WriteOutcomes {
+    /// Short outcomes stay encoded, because a session stores them. So do all outcomes from a link or a table.
+    pub(super) encoded: Bytes,
+    /// Long ones share their values with the state. Each has the offset in `encoded` at which it belongs.
+    pub(super) shared: Vec<(usize, Result<Applied, Refusal>)>,
+}
 
 /// The outcome of an Increment. Only a sum changes the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

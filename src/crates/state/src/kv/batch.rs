@@ -150,8 +150,13 @@ impl Meter {
         self.add(ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + value_bytes)
     }
 
+    /// The bytes so far.
+    pub(super) fn used(&self) -> usize {
+        self.used.unwrap_or(0)
+    }
+
     fn add(&mut self, bytes: usize) -> bool {
-        let used = self.used.unwrap_or(0) + bytes;
+        let used = self.used() + bytes;
         let is_first = self.used.replace(used).is_none();
         is_first || used <= self.bytes_max
     }

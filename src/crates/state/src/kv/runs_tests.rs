@@ -323,6 +323,32 @@ fn a_batch_loads_no_value_after_its_stop_and_a_resend_stops_there_too() {
     assert_eq!((shard.outcome(&rest), shard.state.keys()), (Err(Refusal::SequenceReused), 2));
 }
 
+#[test]
+fn a_batch_shares_long_values_and_keeps_the_encoding_and_digest_of_a_copy() {
+    let mut shard = Shard::with(Limits::DEFAULT);
+    shard.apply(&Command::OpenSession { ttl_ms: 0 });
+    let (long, short) = (plain_put("long".into(), vec![7; 5000].into()), plain_put("k".into(), "v".into()));
+    let failing = Write::Delete {
+        key: "long".into(),
+        if_mod_revision: Some(Revision(0)),
+        return_previous: Previous::Omit,
+    };
+    let writes = [long, failing.clone(), failing.clone(), short, failing];
+    let session = session_id(ShardId(7), Index(1));
+    let id = Some(RequestId { session, sequence: Sequence(1), acknowledged: Sequence(0) });
+    let first = shard.write_all(id, &writes);
+    let addresses = first.iter().map(|outcome| match outcome {
+        Ok(Applied { answer: Answer::Delete { previous: Some(kv), .. }, .. }) => Some(kv.value.as_ptr()),
+        _ => None,
+    });
+    let addresses = Vec::from_iter(addresses);
+    let value = Some(addresses[1].expect("the condition fails"));
+    assert_eq!(addresses, [None, value, value, None, value]);
+    // A table has the encoded form, and opening it checks the digest.
+    shard.reopen();
+    assert_eq!(shard.write_all(id, &writes), first);
+}
+
 const LARGE_BYTES: usize = 40_000;
 
 /// A shard whose run has large values, and their keys. An answer holds four of them.

@@ -25,7 +25,7 @@ use super::answer::{Answer, Applied, KeyValue, Refusal, WriteOutcomes};
 use super::answer_bounds::{self, AnswerBound, PendingValues};
 use super::base::Base;
 use super::batch::{self, BATCH_OPERATIONS_MAX, Meter};
-use super::codec::put_outcome;
+use super::codec::{outcome_len, put_outcome};
 use super::command::{Command, RequestId, Write, Writes};
 use super::expiry::{self, STEP_MS_MAX};
 use super::merge::{Snapshot, StoredSessions};
@@ -48,6 +48,9 @@ use crate::limits::ANSWER_ENTRY_OVERHEAD_BYTES;
 const SCAN_VISITED_MAX: usize = 16_384;
 /// Skipping this many entries costs about as much as returning one key, and is not worth a merge.
 const SKIPS_PER_KEY: usize = 16;
+/// A longer outcome of a write in a batch shares its values. A copy would cost every replica far more than
+/// the request.
+const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// The state of one shard.
 pub struct KvState {
@@ -322,6 +325,13 @@ impl KvState {
             Query::Batch(reads) => QueryAnswer::Batch(self.read_all(reads, base)),
         };
         Ok((self.revision, answer))
+    }
+
+    /// The present result of [`Self::take_skipped`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn skipped(&self) -> u64 {
+        self.skipped.get()
     }
 
     /// The deleted keys that scans have skipped since the last call, beyond a few for each returned key.
@@ -641,19 +651,23 @@ impl KvState {
         // Only these have their values. The meter counts again, because earlier writes change the lengths.
         let fitting = batch::fitting(&writes.0, self.store.reading(base), &self.config.limits);
         let mut meter = Meter::new(&self.config.limits);
-        let mut outcomes = Vec::new();
+        let (mut encoded, mut shared) = (Vec::new(), Vec::new());
         for write in fitting {
+            let used_before = meter.used();
             if !meter.admits(self.store.reading(base), write) {
                 break;
             }
             let done =
                 write::change(&mut self.store.writing(base), &self.config, self.revision.next(), write);
-            put_outcome(&done.map(|done| self.record(done)), &mut outcomes);
+            let outcome = done.map(|done| self.record(done));
+            if meter.used() - used_before > COPIED_BYTES_MAX && outcome_len(&outcome) > COPIED_BYTES_MAX {
+                shared.push((encoded.len(), outcome));
+            } else {
+                put_outcome(&outcome, &mut encoded);
+            }
         }
-        Applied {
-            revision: self.revision,
-            answer: Answer::Batch(WriteOutcomes(outcomes.into_boxed_slice().into())),
-        }
+        let outcomes = WriteOutcomes { encoded: encoded.into_boxed_slice().into(), shared };
+        Applied { revision: self.revision, answer: Answer::Batch(outcomes) }
     }
 
     /// Executes the reads of a batch, as far as their values fit.

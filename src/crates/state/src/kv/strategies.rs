@@ -271,6 +271,6 @@ pub(super) fn write_outcomes() -> impl Strategy<Value = (Vec<Result<Applied, Ref
         for outcome in &outcomes {
             put_outcome(outcome, &mut bytes);
         }
-        (outcomes, WriteOutcomes(bytes.into()))
+        (outcomes, WriteOutcomes { encoded: bytes.into(), shared: Vec::new() })
     })
 }

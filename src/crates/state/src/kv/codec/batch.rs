@@ -18,8 +18,8 @@ use std::hash::{Hash, Hasher};
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 
 use super::FORMAT;
-use super::answer::take_outcome;
-use crate::body::{Body, put_tagged, struct_body, unknown};
+use super::answer::{outcome_len, put_outcome, take_outcome};
+use crate::body::{Body, put_tagged, unknown};
 use crate::engine::table::Tuple;
 use crate::kv::answer::{Applied, Refusal, WriteOutcomes};
 use crate::kv::command::{Change, Write, Writes};
@@ -100,13 +100,35 @@ impl Body for Reads {
     }
 }
 
-struct_body!(WriteOutcomes { 0 });
+impl Body for WriteOutcomes {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        let shared_bytes: usize = self.shared.iter().map(|(_, outcome)| outcome_len(outcome)).sum();
+        sink.count(self.encoded.len() + shared_bytes);
+        let mut start = 0;
+        for (offset, outcome) in &self.shared {
+            sink.put(&self.encoded[start..*offset]);
+            put_outcome(outcome, sink);
+            start = *offset;
+        }
+        sink.put(&self.encoded[start..]);
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { encoded: reader.blob()?, shared: Vec::new() })
+    }
+}
 
 impl WriteOutcomes {
     /// The outcomes in the order of their writes.
     pub fn decode(self) -> Result<Vec<Result<Applied, Refusal>>, DecodeError> {
         let mut outcomes = Vec::new();
-        let mut reader = Reader::new(self.0);
+        let (length, mut reader) = (self.encoded.len(), Reader::new(self.encoded));
+        for (offset, shared) in self.shared {
+            while reader.remaining() > length - offset {
+                outcomes.push(take_outcome(&mut reader)?);
+            }
+            outcomes.push(shared);
+        }
         while reader.remaining() > 0 {
             outcomes.push(take_outcome(&mut reader)?);
         }
@@ -132,17 +154,30 @@ impl Body for ReadOutcomes {
     }
 }
 
-/// Both forms of the same outcomes are equal.
-impl PartialEq for ReadOutcomes {
-    fn eq(&self, other: &Self) -> bool {
-        self.to_vec() == other.to_vec()
-    }
+/// Makes all forms of the same outcomes equal.
+macro_rules! compare_by_encoding {
+    ($type:ty) => {
+        impl PartialEq for $type {
+            fn eq(&self, other: &Self) -> bool {
+                encoding_of(self) == encoding_of(other)
+            }
+        }
+
+        impl Hash for $type {
+            fn hash<H: Hasher>(&self, hasher: &mut H) {
+                encoding_of(self).hash(hasher);
+            }
+        }
+    };
 }
 
-impl Hash for ReadOutcomes {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.to_vec().hash(hasher);
-    }
+compare_by_encoding!(WriteOutcomes);
+compare_by_encoding!(ReadOutcomes);
+
+fn encoding_of(outcomes: &impl Body) -> Vec<u8> {
+    let mut out = Vec::new();
+    outcomes.put(&mut out);
+    out
 }
 
 fn put_reads(outcomes: &[Result<QueryAnswer, Refusal>], sink: &mut impl Sink) {
@@ -155,12 +190,6 @@ fn put_reads(outcomes: &[Result<QueryAnswer, Refusal>], sink: &mut impl Sink) {
 }
 
 impl ReadOutcomes {
-    fn to_vec(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
-    }
-
     /// The outcomes of Gets that have found these tuples. `None`: a value is not in its tuple, or they are
     /// long.
     pub(in crate::kv) fn of_tuples(tuples: &[Option<Tuple<'_>>]) -> Option<Self> {

@@ -177,7 +177,7 @@ fn batches_match_their_documented_format() {
     let outcomes = ReadOutcomes::Shared(vec![Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
     let answer = QueryAnswer::Batch(outcomes);
     assert_eq!(encoded(|out| answer.encode(out)), [1, 4, 4, 0, 0, 0, 1, 0, 2, 1]);
-    assert_eq!(encoded(|out| Answer::Batch(WriteOutcomes(Bytes::new())).encode(out)), [1, 10, 0, 0, 0, 0]);
+    assert_eq!(encoded(|out| Answer::Batch(WriteOutcomes::default()).encode(out)), [1, 10, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -211,12 +211,13 @@ proptest! {
 
     #[test]
     fn only_intact_write_outcomes_round_trip((outcomes, stored) in strategies::write_outcomes()) {
-        for at in 0..stored.0.len() {
-            let cut = WriteOutcomes(stored.0.slice(..at)).decode().unwrap_or_default();
+        let decode = |encoded| WriteOutcomes { encoded, shared: Vec::new() }.decode();
+        for at in 0..stored.encoded.len() {
+            let cut = decode(stored.encoded.slice(..at)).unwrap_or_default();
             prop_assert!(cut.len() < outcomes.len() && outcomes.starts_with(&cut));
-            let mut changed = stored.0.to_vec();
+            let mut changed = stored.encoded.to_vec();
             changed[at] ^= 1;
-            prop_assert!(!WriteOutcomes(changed.into()).decode().is_ok_and(|it| it == outcomes));
+            prop_assert!(!decode(changed.into()).is_ok_and(|it| it == outcomes));
         }
         prop_assert_eq!(stored.decode(), Ok(outcomes));
     }
