@@ -12,7 +12,7 @@ use distribkv_raft::ProposeError;
 
 use crate::replica::by_index::ByIndex;
 use crate::route::call::{FailureKind, Request};
-use crate::service::caller::{CallResult, Caller, Context};
+use crate::service::caller::{CallResult, Caller, Context, weight_of};
 use crate::service::demand::entry_of;
 use crate::service::invent_answers;
 use crate::service::streams::Streams;
@@ -81,9 +81,12 @@ impl Proposals {
         result: Option<CallResult>,
         cx: &mut Context<'_, '_>,
     ) {
+        // Without a caller the result is dropped, but it has cost the same work.
+        let bytes = result.as_ref().map_or(0, weight_of);
+        cx.pace.entry_bytes += bytes;
         match self.waiters.take(index) {
             Some(own) if own.term == term => {
-                cx.reply(&own.caller, result.expect("a caller's entry has a result"))
+                cx.reply_paced(&own.caller, result.expect("a caller's entry has a result"), bytes)
             }
             // Another entry is committed at this index, so the change is never applied and may be resent.
             Some(other) => self.fail(&other.caller, FailureKind::NotProposed, cx),

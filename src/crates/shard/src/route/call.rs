@@ -204,12 +204,18 @@ impl Answered {
     /// The approximate size of the answer in bytes, for queue limits.
     #[must_use]
     pub fn weight(&self) -> usize {
-        match &self.body {
-            Body::Query(answer) => answer.weight(),
-            Body::Command(answer) => answer.weight(),
-            Body::Transferred { .. } | Body::Members(_) => 0,
-            Body::Ordered(body) => body.weight(),
-            Body::Log(answer) => answer.weight(),
+        self.body.weight()
+    }
+}
+
+impl Body {
+    pub(crate) fn weight(&self) -> usize {
+        match self {
+            Self::Query(answer) => answer.weight(),
+            Self::Command(answer) => answer.weight(),
+            Self::Transferred { .. } | Self::Members(_) => 0,
+            Self::Ordered(body) => body.weight(),
+            Self::Log(answer) => answer.weight(),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The events that a runner handles, and the messages between the cores of a node.
 
+use std::sync::Arc;
+
 use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_log as log;
 use distribkv_raft::Entry;
@@ -7,6 +9,7 @@ use distribkv_state::engine::table::Block;
 
 use crate::calls::directory::LeaderUpdate;
 use crate::route::parcel::Parcel;
+use crate::service::pace::Receipt;
 use crate::status::CoreStatus;
 use crate::storage::files::TableReadError;
 use crate::storage::log_holds::LogHolds;
@@ -54,6 +57,9 @@ pub(crate) enum Event {
 pub enum MeshItem {
     /// A parcel for a replica or a caller on the other core.
     Parcel(Parcel),
+    /// The receiver drops it, and so reports that it has received a long answer.
+    #[doc(hidden)]
+    Receipt(Arc<Receipt>),
     /// A change of a shard's leader.
     Leader(LeaderUpdate),
     /// Any other report of a replica.

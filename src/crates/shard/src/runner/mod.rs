@@ -183,7 +183,7 @@ impl<E: Env> Runner<E> {
                 return Ok(());
             }
             // Work that takes many turns must not starve the links and the edge.
-            if self.core.borrow().shards.have_etcd_work() {
+            if self.core.borrow().shards.have_long_work() {
                 self.env.poll_io().await;
             }
         }
@@ -203,6 +203,7 @@ impl<E: Env> Runner<E> {
     pub fn deliver_mesh(&self, item: MeshItem) {
         match item {
             MeshItem::Parcel(parcel) => self.deliver(parcel),
+            MeshItem::Receipt(receipt) => drop(receipt),
             MeshItem::Leader(news) => {
                 self.core
                     .borrow_mut()

@@ -222,6 +222,9 @@ impl Routes {
                 routes.learn(news, now, sendings);
             }
         });
+        for (core, receipt) in out.receipts.drain(..) {
+            self.push_mesh(core, MeshItem::Receipt(receipt.into()));
+        }
         for notice in out.notices.drain(..) {
             self.take_notice(&notice, now);
             self.broadcast(&MeshItem::Notice(notice));
@@ -405,6 +408,7 @@ impl Routes {
                 queue.len() < 2 * MESH_ITEMS_MAX && call.request.is_renewal()
             }
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
+            MeshItem::Receipt(_) => true,
             MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } | MeshItem::LogHolds(_) => {
                 true
             }

@@ -351,9 +351,10 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Whether a replica of an etcd keyspace has to be driven. Its work may take many turns.
-    pub(super) fn have_etcd_work(&self) -> bool {
-        self.changed.iter().any(|shard| self.replicas[shard].service.kind() == GroupKind::Etcd)
+    /// Whether a replica has to be driven whose work may take many turns.
+    pub(super) fn have_long_work(&self) -> bool {
+        let mut changed = self.changed.iter().map(|shard| &self.replicas[shard]);
+        changed.any(|replica| replica.service.kind() == GroupKind::Etcd || replica.pace.was_cut())
     }
 
     /// Whether a replica has to be driven.

@@ -9,6 +9,7 @@ use distribkv_state::kv::Command;
 use crate::route::call::{Answered, Body, Failure, FailureKind, Request};
 use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Parcel, Reply};
+use crate::service::pace::Pace;
 use crate::service::streams::{StreamKey, Streams};
 use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::group::Blocks;
@@ -42,11 +43,17 @@ impl Caller {
 /// The revision and the result of a call.
 pub(crate) type CallResult = Result<(Revision, Body), FailureKind>;
 
+/// The approximate size of a result in bytes.
+pub(crate) fn weight_of(result: &CallResult) -> usize {
+    result.as_ref().map_or(0, |(_, body)| body.weight())
+}
+
 /// What a replica lends to the code that serves its calls.
 pub(crate) struct Context<'a, 't> {
     pub(crate) shard: ShardId,
     pub(crate) raft: &'a mut Raft,
     pub(crate) streams: &'a mut Streams,
+    pub(crate) pace: &'a mut Pace,
     pub(crate) storage: &'a dyn Blocks,
     pub(crate) turn: &'a mut Turn<'t>,
 }
@@ -59,6 +66,18 @@ impl Context<'_, '_> {
             self.streams.ended(key, order, is_refusal);
         }
         self.send(caller.id, result);
+    }
+
+    /// Like [`Self::reply`], for a result of this weight that counts for the [`Pace`].
+    pub(crate) fn reply_paced(&mut self, caller: &Caller, result: CallResult, bytes: usize) {
+        self.reply(caller, result);
+        let CallId { node, core, .. } = caller.id;
+        if node == self.turn.config.node()
+            && core != self.turn.config.core()
+            && let Some(receipt) = self.pace.receipt(bytes)
+        {
+            self.turn.out.receipts.push((core, receipt));
+        }
     }
 
     pub(crate) fn fail(&mut self, caller: &Caller, kind: FailureKind) {

@@ -8,6 +8,7 @@ pub(crate) mod caller;
 pub(crate) mod demand;
 mod etcd;
 mod native;
+pub(crate) mod pace;
 mod read_indexes;
 pub(crate) mod streams;
 
@@ -252,9 +253,9 @@ impl Service {
         if let Self::Etcd(etcd) = self { etcd.run_reads(cost_max, cx) } else { Cost::default() }
     }
 
-    /// Whether such reads can continue in the next turn.
+    /// Whether reads can continue in the next turn.
     pub(crate) fn has_work(&self) -> bool {
-        matches!(self, Self::Etcd(etcd) if etcd.has_work())
+        either!(self, it => it.has_work())
     }
 
     /// Whether the read that waits for a load is a scan.

@@ -4,7 +4,7 @@ pub(crate) mod end;
 
 use std::sync::Arc;
 
-use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_base::ids::{CoreId, Index, NodeId, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::stages::Stages;
 use distribkv_raft::CopyRead;
@@ -15,6 +15,7 @@ use crate::route::export::Export;
 use crate::route::parcel::{CallId, Parcel};
 use crate::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use crate::runner_config::Config;
+use crate::service::pace::Receipt;
 use crate::storage::StorageWork;
 use crate::turn::end::RunEnd;
 
@@ -23,6 +24,8 @@ use crate::turn::end::RunEnd;
 pub(crate) struct Output {
     /// Parcels with their destinations.
     pub(crate) parcels: Vec<(NodeId, Parcel)>,
+    /// They follow the long answers among the parcels to other cores.
+    pub(crate) receipts: Vec<(CoreId, Receipt)>,
     /// Entries to read from the log.
     pub(crate) reads: Vec<LogRead>,
     pub(crate) storage: StorageWork,

@@ -63,7 +63,7 @@ impl Query {
             Self::Txn { txn, .. } => check_txn(txn, ops_max),
             Self::Events(_) | Self::LeaseKeys(_) | Self::Leases | Self::Hash(_) | Self::Summary => Ok(()),
             Self::Grants | Self::Pinned(..) | Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
-            Self::Mirror(_) => Ok(()),
+            Self::Mirror(_) | Self::LimitedLeaseKeys { .. } => Ok(()),
         }
     }
 

@@ -13,6 +13,7 @@ use super::events::EventsRun;
 use super::execution::Execution;
 use super::key_set::KeySet;
 use super::lease_check::LeaseCheck;
+use super::limits::ITEM_BYTES;
 use super::loading::{Item, Items};
 use super::meter::Meter;
 use super::mirror::MirrorQuery;
@@ -45,7 +46,7 @@ struct StoredRun {
 pub(super) struct Work {
     execution: Option<Box<Execution>>,
     events: Option<Box<EventsRun>>,
-    lease_keys: Option<Box<(Scan, Vec<Bytes>)>>,
+    lease_keys: Option<Box<(Scan, Vec<Bytes>, AnswerWeight)>>,
     lease_check: Option<Box<LeaseCheck>>,
     stored: Option<Box<StoredRun>>,
     values: Option<Box<Items>>,
@@ -96,7 +97,10 @@ impl Work {
                 let keys = Arc::new([&query.keys].into_iter().collect());
                 Answer::Events(self.events(reader, store, query, &keys, oldest)?)
             }
-            Query::LeaseKeys(lease) => Answer::LeaseKeys(self.lease_keys(reader, store, *lease)?),
+            Query::LeaseKeys(lease) => self.lease_keys(reader, store, *lease, usize::MAX)?,
+            &Query::LimitedLeaseKeys { lease, bytes_max } => {
+                self.lease_keys(reader, store, lease, bytes_max)?
+            }
             Query::Leases => Answer::Leases(ledger.leases.iter().map(|(id, _)| id).collect()),
             Query::Grants => Answer::Grants(ledger.leases.iter().collect()),
             Query::LeasesWithin(permitted) => {
@@ -215,17 +219,20 @@ impl Work {
         reader: &mut Reader<'_>,
         store: &Store,
         lease: LeaseId,
-    ) -> Result<Vec<Bytes>, Stop> {
+        bytes_max: usize,
+    ) -> Result<Answer, Stop> {
         store.ledger.leases.get(lease)?;
         if store.is_writing() {
             return Err(Stop::Writing);
         }
-        let (scan, keys) = &mut **self.lease_keys.get_or_insert_default();
+        let start = || Box::new((Scan::default(), Vec::new(), AnswerWeight::new(bytes_max)));
+        let (scan, keys, weight) = &mut **self.lease_keys.get_or_insert_with(start);
         scan.attached(reader, lease, |_, key| {
+            weight.add(ITEM_BYTES + key.len())?;
             keys.push(Bytes::copy_from_slice(key));
             Ok(())
         })?;
-        Ok(std::mem::take(keys))
+        Ok(Answer::LeaseKeys(std::mem::take(keys)))
     }
 }
 

@@ -306,6 +306,9 @@ pub enum Query {
     Pinned(Pin, Box<PinnedRead>),
     #[doc(hidden)]
     Mirror(MirrorQuery),
+    /// Like [`Self::LeaseKeys`], with the limit of [`Self::Range`].
+    #[doc(hidden)]
+    LimitedLeaseKeys { lease: LeaseId, bytes_max: usize },
 }
 
 /// A read that sets or uses the revisions of a [`Pin`].

@@ -66,6 +66,7 @@ use crate::runner_config::Config;
 use crate::service::Service;
 use crate::service::caller::Context;
 use crate::service::demand::needs_leader;
+use crate::service::pace::Pace;
 use crate::service::streams::Streams;
 use crate::storage::files::TableReadError;
 use crate::storage::flush_schedule::FlushSchedule;
@@ -100,6 +101,7 @@ pub(crate) struct Replica<E: Env> {
     proposals: Proposals,
     transfers: Transfers,
     throttle: Throttle,
+    pub(crate) pace: Pace,
 
     repair: Repair,
     leaderless: Leaderless,
@@ -154,6 +156,7 @@ impl<E: Env> Replica<E> {
             proposals: Proposals::new(group.kind),
             transfers: Transfers::default(),
             throttle: Throttle::default(),
+            pace: Pace::default(),
 
             repair: Repair::new(raft.standing()),
             leaderless: Leaderless::default(),
@@ -318,6 +321,7 @@ impl<E: Env> Replica<E> {
     /// `cost_max`.
     pub(crate) fn drive(&mut self, cost_max: Cost, turn: &mut Turn<'_>) -> Cost {
         self.log.write();
+        self.pace.begin_turn(turn.config);
         self.calls(turn).serve_throttled();
         loop {
             while self.raft.has_ready() {
@@ -338,6 +342,7 @@ impl<E: Env> Replica<E> {
         let mut calls = self.calls(turn);
         let of_reads = calls.service.run_reads(cost_max, &mut calls.cx);
         self.cost += of_reads;
+        self.pace.end_turn(turn.config);
         self.report_leadership(turn);
         let is_readable = !self.repair.is_state_damaged() && !self.is_replaying();
         self.reporter.lag(self.shard, is_readable.then(|| self.applied()), &self.raft, turn);
@@ -519,6 +524,7 @@ impl<E: Env> Replica<E> {
     /// - the state is damaged;
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
+    /// - too many answers are not taken yet;
     /// - the replay of the log is quicker if the heads are read first;
     /// - its storage reports a [`Wait`].
     ///
@@ -529,7 +535,7 @@ impl<E: Env> Replica<E> {
         let waits_for_disk = self.storage.flushes.waits_for_disk() && next > self.raft.persisted_index();
         let state = self.service.state();
         let is_held_back = self.repair.is_state_damaged() || is_covered || self.storage.waits_for_heads;
-        if !self.applying.can_apply(next) || is_held_back {
+        if !self.applying.can_apply(next) || is_held_back || !self.pace.admits_entry(config) {
             return false;
         }
         match self.storage.may_apply(state, &config.snapshots) {
@@ -543,12 +549,13 @@ impl<E: Env> Replica<E> {
     pub(crate) fn is_held_back(&self, config: &Config) -> bool {
         self.storage.may_apply(self.service.state(), &config.snapshots) == Err(Wait::Jobs)
             || self.throttle.has_queued()
+            || self.pace.is_waiting()
     }
 
     /// Whether the next turn can apply entries or continue reads without waiting.
     pub(crate) fn has_more_work(&self, config: &Config) -> bool {
         let can_apply = !self.applying.is_fetching() && self.can_apply(config);
-        can_apply || self.service.has_work() || self.raft.has_ready()
+        can_apply || (self.service.has_work() && !self.pace.is_waiting()) || self.raft.has_ready()
     }
 
     /// Whether the replica is still applying the entries that were committed at its start.
@@ -681,7 +688,7 @@ impl<E: Env> Replica<E> {
     /// The parts that serve calls.
     fn calls<'a, 't>(&'a mut self, turn: &'a mut Turn<'t>) -> ReplicaCalls<'a, 't, E> {
         let Self { raft, streams, service, proposals, transfers, throttle, applying, storage, .. } = self;
-        let cx = Context { shard: self.shard, raft, streams, storage, turn };
+        let cx = Context { shard: self.shard, raft, streams, pace: &mut self.pace, storage, turn };
         let lag = &mut self.reporter.lag;
         let lane = self.log.lane();
         let is_damaged = self.repair.is_state_damaged();

@@ -88,9 +88,8 @@ fn queue_of(query: &Query) -> usize {
         Query::CheckLeases { .. } => LEASE_CHECKS,
         Query::Pinned(_, read) if matches!(**read, PinnedRead::Events { .. } | PinnedRead::Follow) => SHORT,
         Query::LeasesWithin(_) | Query::Grants | Query::Pinned(..) | Query::Mirror(_) => SCANS,
-        Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
-            SCANS
-        }
+        Query::Range { .. } | Query::Txn { .. } | Query::Hash(_) => SCANS,
+        Query::LeaseKeys(_) | Query::LimitedLeaseKeys { .. } | Query::Leases => SCANS,
     }
 }
 

@@ -50,7 +50,10 @@ impl Leader {
     fn serve(&mut self, step: impl FnOnce(&mut Etcd, &mut Context<'_, '_>)) {
         let Self { config, raft, streams, storage, etcd, out } = self;
         let turn = &mut Turn { config, now: NOW, random: 0, gives_verdicts: false, out, watch: None };
-        step(etcd, &mut Context { shard: SHARD, raft, streams, storage, turn });
+        step(
+            etcd,
+            &mut Context { shard: SHARD, raft, streams, pace: &mut Default::default(), storage, turn },
+        );
     }
 
     fn with_lease() -> Self {

@@ -21,7 +21,7 @@ use distribkv_state::machine::Machine;
 use super::ApplyStep;
 use crate::route::call::{Body, Consistency, FailureKind};
 use crate::route::log::{LogAnswer, LogPosition};
-use crate::service::caller::{CallResult, Caller, Context};
+use crate::service::caller::{CallResult, Caller, Context, weight_of};
 use crate::service::native::answer_gate::AnswerGate;
 use crate::service::native::expiry::SessionClock;
 use crate::service::native::key_expiry::KeyExpiry;
@@ -37,6 +37,8 @@ const LOADING_BYTES_MAX: usize = 16 << 20;
 const SHARD_LOADING_BYTES_MIN: usize = 256 << 10;
 /// The values of a Txn that copies more are not loaded before its turn.
 const LOOK_AHEAD_COPY_BYTES_MAX: usize = 1 << 20;
+/// A deleted key that a scan skips takes about as long as this many bytes of an answer.
+const SKIPPED_KEY_BYTES: usize = 16;
 
 pub(crate) struct Native {
     pub(super) state: kv::KvState,
@@ -56,6 +58,8 @@ pub(crate) struct Native {
     loading_bytes: usize,
     /// The reads that wait for room among them, with the bytes that they need. They hold no blocks.
     deferred: VecDeque<(Read, usize)>,
+    /// The reads that wait for a later turn, because of the [`Pace`](super::pace::Pace).
+    paced: VecDeque<Read>,
 }
 
 struct Read {
@@ -106,6 +110,7 @@ impl Native {
             last_load,
             loading_bytes,
             deferred,
+            paced: VecDeque::new(),
         }
     }
 
@@ -215,6 +220,11 @@ impl Native {
         self.answers.settle(&self.state, cx);
         self.keys.advance(&self.state, cx);
         self.waiters.advance(&self.state, cx);
+        while cx.pace.admits_read(cx.turn.config)
+            && let Some(read) = self.paced.pop_front()
+        {
+            self.resume(read, 0, cx);
+        }
         self.state.warm(self.reads.applied(self.state.applied()).filter_map(key_of));
         while let Some(read) = self.reads.next_applied(self.state.applied()) {
             self.start(read, cx);
@@ -224,15 +234,39 @@ impl Native {
         }
     }
 
+    pub(super) fn has_work(&self) -> bool {
+        !self.paced.is_empty()
+    }
+
     fn start(&mut self, read: Read, cx: &mut Context<'_, '_>) {
-        if !read.wants_position {
-            return self.step(Reading::new(read, 0), cx);
+        if read.wants_position {
+            self.answer_position(&read.caller, cx);
+        } else if self.paced.is_empty() && cx.pace.admits_read(cx.turn.config) {
+            self.step(Reading::new(read, 0), cx);
+        } else if self.paced.len() < cx.turn.config.limits.reads_pending_max {
+            self.paced.push_back(read);
+        } else {
+            cx.fail(&read.caller, FailureKind::Overloaded);
         }
+    }
+
+    /// Starts a read that has waited, with these bytes reserved for its loads.
+    fn resume(&mut self, read: Read, reserved: usize, cx: &mut Context<'_, '_>) {
+        if read.caller.deadline <= cx.turn.now {
+            cx.fail(&read.caller, FailureKind::DeadlineExceeded);
+        } else if cx.pace.admits_read(cx.turn.config) {
+            self.step(Reading::new(read, reserved), cx);
+        } else {
+            self.start(read, cx);
+        }
+    }
+
+    fn answer_position(&self, caller: &Caller, cx: &mut Context<'_, '_>) {
         let (state, index) = (&self.state, self.state.applied());
         let (revision, digest, keys) = (state.revision(), state.digest(), state.keys());
         let position = cx.raft.term_at(index).map(|term| LogPosition { index, term, revision, digest, keys });
         let answer = position.map(|it| (revision, Body::Log(LogAnswer::Position(it))));
-        cx.reply(&read.caller, answer.ok_or(FailureKind::NotProposed));
+        cx.reply(caller, answer.ok_or(FailureKind::NotProposed));
     }
 
     /// Answers a read, or loads the blocks that it needs.
@@ -243,6 +277,7 @@ impl Native {
         if matches!(resolved, Resolved::Done(_)) || matches!(query, Query::Scan { .. }) {
             blocks.count();
         }
+        let skipped_before = self.state.skipped();
         let result = match resolved {
             _ if self.state.is_index_lost() => Err(FailureKind::NotProposed),
             Resolved::Done(base) => self.state.query(query, &base).map_err(FailureKind::Refused),
@@ -262,7 +297,10 @@ impl Native {
         };
         // Another replica may answer instead of one that has lost its index.
         let result = if self.state.is_index_lost() { Err(FailureKind::NotProposed) } else { result };
-        cx.reply(caller, result.map(|(revision, answer)| (revision, Body::Query(answer))));
+        let result = result.map(|(revision, answer)| (revision, Body::Query(answer)));
+        let (bytes, skipped) = (weight_of(&result), self.state.skipped() - skipped_before);
+        cx.pace.read_bytes += bytes + skipped as usize * SKIPPED_KEY_BYTES;
+        cx.reply_paced(caller, result, bytes);
     }
 
     fn has_room(&self, bytes: usize, cx: &Context<'_, '_>) -> bool {
@@ -295,11 +333,7 @@ impl Native {
         while self.deferred.front().is_some_and(|(_, bytes)| self.has_room(*bytes, cx))
             && let Some((read, bytes)) = self.deferred.pop_front()
         {
-            if read.caller.deadline <= cx.turn.now {
-                cx.fail(&read.caller, FailureKind::DeadlineExceeded);
-            } else {
-                self.step(Reading::new(read, bytes), cx);
-            }
+            self.resume(read, bytes, cx);
         }
     }
 
@@ -330,8 +364,8 @@ impl Native {
         self.waiters.end_all(cx);
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);
         self.loading_bytes = 0;
-        for read in loading.chain(self.deferred.drain(..).map(|(read, _)| read)).chain(self.reads.take_all())
-        {
+        let waiting = self.deferred.drain(..).map(|(read, _)| read).chain(self.paced.drain(..));
+        for read in loading.chain(waiting).chain(self.reads.take_all()) {
             cx.fail(&read.caller, FailureKind::NotProposed);
         }
     }

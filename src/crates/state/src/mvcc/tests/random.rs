@@ -180,7 +180,8 @@ fn check(model: &mut Model, read: &Read, outcome: Result<(Revision, Answer), Ref
             let leases: Vec<_> = model.leases.keys().copied().collect();
             return assert_eq!(outcome.map(drop), model.check_leases(&leases, permitted));
         }
-        Query::LeaseKeys(_) | Query::Hash(_) | Query::Summary | Query::Pinned(..) => return,
+        Query::LeaseKeys(_) | Query::LimitedLeaseKeys { .. } => return,
+        Query::Hash(_) | Query::Summary | Query::Pinned(..) => return,
         Query::CheckLeases { .. } | Query::LeasesWithin(_) | Query::Mirror(_) => return,
     };
     // A Txn may have read an old revision before a compaction.
