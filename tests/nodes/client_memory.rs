@@ -1,5 +1,6 @@
 //! What one client can take of a node: its memory under the limit of a cgroup, and its time.
 
+mod floods;
 mod stored_answers;
 
 use std::time::Duration;

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use distribkv::client::{Credentials, Error, ErrorKind};
+use distribkv::wire::etcdserverpb::watch_client::WatchClient;
 use distribkv::wire::v1::{self, Operation, Reason, TxnRequest};
+use futures_lite::{StreamExt as _, stream};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Code, Status};
 
 use crate::access::support::{add_users, as_root};
 use crate::clerk_calls::connect;
-use crate::long_calls::{in_time, wait_for_metric};
+use crate::long_calls::{create, in_time, wait_for_metric};
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Node, QUICK_FLAGS, error_of, key_of, put, web, within};
 
@@ -133,13 +135,21 @@ async fn a_wait_follows_the_leader_and_leaves_a_node_without_a_quorum() {
 async fn waits_are_limited_by_memory_and_block_no_other_call() {
     let mut cluster = Cluster::new(1, &[&QUICK_FLAGS[..], &["--memory-bytes", "268435456"]].concat());
     cluster.start_all().await;
-    let mut kv = cluster.node(1).kv();
+    let channel = cluster.node(1).channel();
+    let mut kv = v1::kv_client::KvClient::new(channel.clone());
     wait_until("a put", async || kv.put(put("other", "v")).await).await;
     let waits = (0..4000).map(|_| (kv.clone(), request("k", 0)));
     let mut waits: JoinSet<_> = waits.map(async |(mut kv, request)| kv.wait(request).await).collect();
     let first = in_time("a refusal", waits.join_next()).await.expect("a wait").expect("no panic");
     assert_eq!(error_of(&first.expect_err("no memory")).reason(), Reason::Overloaded);
     wait_for_metric(cluster.node(1), "distribkv_key_waiters", |waiters| waiters > 2000.0).await;
+    // They need more than all that is left if the waits take the whole share of the connection.
+    let watchers = stream::repeat(create(vec![7; 10_000])).take(100).chain(stream::pending());
+    let mut watch = WatchClient::new(channel).watch(watchers).await.expect("it has room").into_inner();
+    for _ in 0..100 {
+        let created = in_time("a watcher", watch.message()).await.expect("it is open");
+        assert!(created.is_some_and(|it| !it.canceled));
+    }
 
     in_time("a put", kv.put(put("k", "v"))).await.expect("the connection has room for it");
     let (answered, refused): (Vec<_>, Vec<_>) =

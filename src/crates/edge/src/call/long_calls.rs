@@ -2,7 +2,8 @@
 //!
 //! They must not block the other calls of their connection, which may be the ones that they wait for. So they
 //! do not count towards its concurrent streams or its bytes in flight. Only their memory limits them, in a
-//! [`pool`](crate::limits::pool) of the node.
+//! [`pool`](crate::limits::pool) of the node. Waits for keys get only a part of it: their clients repeat a
+//! refused call, but those of etcd do not.
 //!
 //! A Watch stream continues after its client has ended its requests. But jetcd abandons a stream in just that
 //! way, and cancels its watcher only if the id has arrived by then. The server cannot distinguish the two
@@ -93,6 +94,19 @@ pub(crate) fn keep_request<E: Env, S: Store>(
 ) -> Result<Allocation, Status> {
     let mut memory = scope.long_call_memory(request.budget(), caller);
     if memory.try_grow(request.bytes() * MEMORY_PER_REQUEST_BYTE) { Ok(memory) } else { Err(no_memory()) }
+}
+
+/// Like [`keep_request`] for a call of `KV.Wait`, which also has to fit into the part of the pool for waits.
+pub(crate) fn keep_wait<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    caller: &Caller,
+    request: Reservation,
+) -> Result<[Allocation; 2], Status> {
+    let mut part = scope.allocation(&scope.memory().key_waits, request.budget(), caller);
+    if !part.try_grow(KEY_WAIT_BYTES + request.bytes() * MEMORY_PER_REQUEST_BYTE) {
+        return Err(no_memory());
+    }
+    Ok([part, keep_request(scope, caller, request)?])
 }
 
 /// The Watch streams of a keyspace whose clients have ended their requests.

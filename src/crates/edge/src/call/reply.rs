@@ -30,6 +30,7 @@ use crate::grpc::etcd_error::of_login;
 use crate::grpc::{CallError, Guarded, Outlet, Status, guard};
 use crate::http2::{Gone, Library, Sender};
 use crate::keyspace::Store;
+use crate::limits::budget::{Budget, Reservation};
 use crate::limits::meter::CallMeter;
 use crate::scope::Scope;
 use crate::scope::counters::{CallTimer, TimerStop};
@@ -184,6 +185,21 @@ pub(crate) struct BlockedReply {
 }
 
 impl BlockedReply {
+    /// Reserves the message. Thousands of admitted calls may each have an answer that is larger than their
+    /// reservation. So without memory the caller drops the reply, which resets its stream.
+    pub(crate) fn reserve<E: Env, S: Store>(
+        &self,
+        scope: &Scope<E, S>,
+        budget: &Budget,
+        frame: &Bytes,
+    ) -> Option<Reservation> {
+        let reserved = budget.try_reserve_unread(frame.len());
+        if reserved.is_none() {
+            scope.log_refusal("too many unread answers: further ones are dropped");
+        }
+        reserved
+    }
+
     /// Sends the message as the client's windows open, and then the trailers. The caller holds its
     /// reservation.
     pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {

@@ -125,9 +125,11 @@ impl<E: Env, S: Store> Waiting<E, S> {
             }
             Err(status) => return reply.fail(scope, &status),
         };
-        if let Some(blocked) = reply.finish(&frame) {
-            // Reserved here, because other answers may be sent before the first turn of the task.
-            let (scope, reserved) = (scope.clone(), budget.force_reserve(frame.len()));
+        // Reserved here, because other answers may be sent before the first turn of the task.
+        if let Some(blocked) = reply.finish(&frame)
+            && let Some(reserved) = blocked.reserve(scope, budget, &frame)
+        {
+            let scope = scope.clone();
             scope.env().clone().spawn(async move {
                 blocked.send(&scope, deadline, frame).await;
                 drop((reserved, active));

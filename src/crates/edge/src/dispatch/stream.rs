@@ -402,8 +402,9 @@ async fn serve_unary<E: Env, S: Store>(
     let answering = pin!(native::answer_unary(scope, native, budget, caller, method, message, deadline));
     match guard(scope.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {
         Ok(frame) => {
-            if let Some(blocked) = reply.finish(&frame) {
-                let _reserved = budget.force_reserve(frame.len());
+            if let Some(blocked) = reply.finish(&frame)
+                && let Some(_reserved) = blocked.reserve(scope, budget, &frame)
+            {
                 Box::pin(blocked.send(scope, deadline, frame)).await;
             }
         }

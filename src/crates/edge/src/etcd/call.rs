@@ -75,12 +75,10 @@ pub(super) trait Finish {
 
 impl Finish for Response {
     async fn finish<E: Env, S: Store>(self, call: &Call<'_, E, S>, reply: Reply) {
-        if let Some(blocked) = reply.finish(&self.frame) {
-            // Thousands of admitted calls may each have an answer that is larger than their reservation.
-            if self.reserved.is_none() && call.budget.is_keyspace_overdrawn() {
-                return call.scope.log_dropped_answer();
-            }
-            let _reserved = self.reserved.unwrap_or_else(|| call.budget.force_reserve(self.frame.len()));
+        if let Some(blocked) = reply.finish(&self.frame)
+            && let Some(_reserved) =
+                self.reserved.or_else(|| blocked.reserve(call.scope, call.budget, &self.frame))
+        {
             Box::pin(blocked.send(call.scope, call.due_late(), self.frame)).await;
         }
     }

@@ -37,7 +37,7 @@ const OP_BYTES: usize = 1 << 10;
 /// The highest limit of a first attempt.
 const FIRST_BYTES_MAX: usize = SHORT_ANSWER_BYTES * GROWTH * GROWTH;
 
-/// Runs a Range or a Txn. A large answer comes with its memory.
+/// Runs a Range or a Txn, or lists the keys of a lease. A large answer comes with its memory.
 pub(super) async fn read<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     query: &Query,
@@ -70,7 +70,10 @@ fn first_limit(query: &Query, budget: &Budget, limit_max: usize) -> (usize, Opti
 
 fn with_limit(query: &Query, limit: usize) -> Query {
     let mut query = query.clone();
-    if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
+    if let Query::Range { bytes_max, .. }
+    | Query::Txn { bytes_max, .. }
+    | Query::LimitedLeaseKeys { bytes_max, .. } = &mut query
+    {
         *bytes_max = limit;
     }
     query
@@ -131,8 +134,8 @@ pub(super) fn reserve_for_change<E: Env, S: Store>(
     }
 }
 
-/// Reserves memory while a list of leases or of their keys is read. Such a read has no limit of its size, so
-/// this only bounds the number of concurrent ones.
+/// Reserves memory while a list of leases is read. The memory for leases limits its size, so this only
+/// bounds the number of concurrent ones.
 pub(super) async fn reserve_for_list<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Reservation, Status> {
     reserve(call, call.options().answer_bytes_max / 2).await
 }

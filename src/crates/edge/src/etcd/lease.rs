@@ -12,7 +12,8 @@ use super::call::{Call, Response, encode};
 use super::convert::signed;
 use super::{auth_leases, large_reads, lock_queue};
 use crate::grpc::{Code, LeaseCall, RawMessage, Status, etcd_error as error};
-use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::keyspace::{Served, Store};
+use crate::limits::budget::Reservation;
 use crate::scope::options::TTL_MAX;
 
 /// Longer lists of leases or keys are encoded on another thread.
@@ -34,14 +35,15 @@ pub(super) async fn answer<E: Env, S: Store>(
         LeaseCall::TimeToLive => {
             let (request, _) = message.decode::<pb::LeaseTimeToLiveRequest>()?;
             let _turn = if request.keys { list_turn(call).await? } else { None };
-            list_response(call, time_to_live(call, request).await?).await
+            let (response, reserved) = time_to_live(call, request).await?;
+            list_response(call, response, reserved).await
         }
         LeaseCall::Leases => {
             let (pb::LeaseLeasesRequest {}, _) = message.decode()?;
             let _turn = list_turn(call).await?;
             let served = leases(call).await?;
             let leases = served.value.iter().map(|lease| pb::LeaseStatus { id: lease.0 }).collect();
-            list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }).await
+            list_response(call, pb::LeaseLeasesResponse { header: call.header(&served), leases }, None).await
         }
     }
 }
@@ -77,17 +79,21 @@ async fn leases<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Served<Vec<Le
     Ok(Served { revision, term, value: call.scope.env().offload(checked).await })
 }
 
-/// Encodes a list that may be long, or refuses the call if too many answers are unread.
+/// Encodes a list that may be long, or refuses the call if it has no memory yet and too many answers are
+/// unread.
 async fn list_response<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     list: impl Message + 'static,
+    reserved: Option<Reservation>,
 ) -> Result<Response, Status> {
     let bytes = list.encoded_len();
-    let reserved = large_reads::try_reserve(call, bytes).ok_or_else(error::too_many_requests)?;
-    let frame = match bytes <= INLINE_ENCODE_BYTES_MAX {
-        true => encode(&list)?,
-        false => call.scope.env().offload(move || encode(&list)).await?,
+    let reserved = reserved.or_else(|| large_reads::try_reserve(call, bytes));
+    let reserved = reserved.ok_or_else(error::too_many_requests)?;
+    let (frame, mut reserved) = match bytes <= INLINE_ENCODE_BYTES_MAX {
+        true => (encode(&list)?, reserved),
+        false => large_reads::offload(call, reserved, move || encode(&list)).await?,
     };
+    reserved.shrink_to(bytes);
     Ok(Response { frame, reserved: Some(reserved) })
 }
 
@@ -110,27 +116,26 @@ pub(super) async fn grant<E: Env, S: Store>(
 async fn time_to_live<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::LeaseTimeToLiveRequest,
-) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+) -> Result<(pb::LeaseTimeToLiveResponse, Option<Reservation>), Status> {
     let (keyspace, lease, due) = (call.scope.keyspace(), LeaseId(request.id), call.due());
     let served = keyspace.time_to_live(lease, due).await.map_err(|error| call.lease_status_of(&error))?;
     let header = call.header(&served);
     let missing = pb::LeaseTimeToLiveResponse { header, id: lease.0, ttl: -1, ..Default::default() };
-    let Some(time) = served.value else { return Ok(missing) };
-    let mut keys = Vec::new();
+    let Some(time) = served.value else { return Ok((missing, None)) };
+    let (mut keys, mut reserved) = (Vec::new(), None);
     if request.keys {
         // A caller without the permission must not cause a list. Later keys are checked in the list.
         auth_leases::check(call, Action::Read, &[lease]).await?;
-        let _memory = large_reads::reserve_for_list(call).await?;
-        let listed = keyspace.read(Query::LeaseKeys(lease), Consistency::Linearizable, call.due()).await;
-        keys = match listed.map(|served| served.value) {
-            Ok(Answer::LeaseKeys(keys)) => keys,
+        let query = Query::LimitedLeaseKeys { lease, bytes_max: 0 };
+        (keys, reserved) = match Box::pin(large_reads::read(call, &query, Consistency::Linearizable)).await {
+            Ok((Served { value: Answer::LeaseKeys(keys), .. }, reserved)) => (keys, reserved),
             Ok(_) => return Err(error::mismatch()),
             // The lease ended between the two requests.
-            Err(KeyspaceError::Refused(Refusal::LeaseNotFound)) => return Ok(missing),
-            Err(error) => return Err(call.lease_status_of(&error)),
+            Err(status) if status == error::of_refusal(Refusal::LeaseNotFound) => return Ok((missing, None)),
+            Err(status) => return Err(status),
         };
     }
     auth_leases::check_listed(call, &keys).await?;
     let (ttl, granted_ttl) = (signed(time.remaining), signed(time.granted));
-    Ok(pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing })
+    Ok((pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing }, reserved))
 }

@@ -146,7 +146,7 @@ impl List {
         if self.page_memory.is_none() {
             self.page_memory = Some(pages::reserve(call).await?);
         }
-        let mut totals = pb::RangeResponse::default();
+        let (mut totals, mut borrowed_bytes) = (pb::RangeResponse::default(), 0);
         while !pages.is_complete() {
             let start = pages.clone();
             let (page, _memory) = pages.next(call).await?;
@@ -163,7 +163,10 @@ impl List {
             }
             // The first page has chosen the revision, so it cannot be read again.
             let memory = match large_reads::try_reserve(call, bytes) {
-                None if self.kept.is_empty() => Some(call.budget.force_reserve(bytes)),
+                None if self.kept.is_empty() => {
+                    borrowed_bytes = bytes.min(pages::PAGE_BYTES_MAX);
+                    Some(call.budget.force_reserve(bytes - borrowed_bytes))
+                }
                 memory if self.kept.is_empty() || self.bytes <= call.options().answer_bytes_max => memory,
                 _ => None,
             };
@@ -172,8 +175,9 @@ impl List {
                 None => self.rest = Some(start),
             }
         }
-        if self.rest.is_none() {
-            self.page_memory = None;
+        // A first page without memory of its own keeps that of the read, so further lists wait for it.
+        if let (None, Some(memory)) = (&self.rest, &mut self.page_memory) {
+            memory.shrink_to(borrowed_bytes);
         }
         Ok(totals)
     }

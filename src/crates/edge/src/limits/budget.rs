@@ -8,7 +8,8 @@
 //!
 //! At a limit, new requests are refused, and so are long answers to reads, because reads can be repeated.
 //! Answers to writes may exceed the limit, because the write has already happened. New requests are then
-//! refused until the count is below it again. Only far beyond the limit are long ones dropped.
+//! refused until the count is below it again. Only far beyond the limit are long ones dropped. Calls that were
+//! admitted together can exceed it even with short answers, so at last any answer that has to wait is dropped.
 //!
 //! Large etcd requests wait for an `UploadPermit` instead, which keeps them well below the limits.
 //!
@@ -39,6 +40,8 @@ use crate::limits::pool::Allocation;
 const GUARANTEES_PER_CORE: usize = 4096;
 /// A core may have far more connections. So above this multiple of its limit, the guarantee is reduced.
 const FULL_GUARANTEE_MULTIPLE_MAX: usize = 3;
+/// From this multiple of its limit, a core keeps no further unread answer.
+const EXHAUSTED_MULTIPLE: usize = 3;
 /// The reduced guarantee: the task and the message of one small call.
 const REDUCED_GUARANTEE_BYTES: usize = 8 << 10;
 /// The fraction of each limit that a bulk load leaves free.
@@ -269,12 +272,28 @@ impl Budget {
         connection.reserved.get() > twice(connection).max(core.bytes_max.get() / 2)
             || (core.counted() > twice(core) && !self.guarantees(0))
             || self.is_keyspace_overdrawn()
+            || self.is_exhausted()
+    }
+
+    /// Whether no connection may exceed the limits any more. On a small node, the cores together reach the
+    /// half of its memory first.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        let (core, node) = (&self.core, self.node_memory());
+        core.free() == 0
+            && (core.counted() / EXHAUSTED_MULTIPLE > core.bytes_max.get()
+                || node.sum(Use::Clients) > node.plan().data)
     }
 
     /// Whether it belongs to a created keyspace that exceeds the core's limit by half, or strains the heap.
-    pub(crate) fn is_keyspace_overdrawn(&self) -> bool {
+    fn is_keyspace_overdrawn(&self) -> bool {
         self.connection.keyspace.as_ref().is_some_and(|own| own.above_limit() > self.core.bytes_max.get())
             || self.strains_heap()
+    }
+
+    /// Reserves an answer that has to wait for its client. `None`: it has to be dropped.
+    pub(crate) fn try_reserve_unread(&self, bytes: usize) -> Option<Reservation> {
+        let is_dropped = self.is_keyspace_overdrawn() || (self.is_exhausted() && !self.guarantees(bytes));
+        (!is_dropped).then(|| self.force_reserve(bytes))
     }
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
@@ -550,6 +569,21 @@ mod tests {
         assert!(small.is_some() && other.try_reserve(1).is_none() && !one.is_overdrawn());
         let _beyond = one.force_reserve(2 << 20);
         assert!(one.is_overdrawn() && !other.is_overdrawn());
+    }
+
+    #[test]
+    fn new_connections_cannot_each_leave_an_answer_unread() {
+        const MIB: usize = 1 << 20;
+        let unread_mib = |cores: usize| {
+            let node_memory = NodeMemory::new(distribkv_base::memory::MemoryPlan::new(256 << 20, 0));
+            let cores = Vec::from_iter((0..cores).map(|_| CoreBudget::of_node(32 * MIB, &node_memory)));
+            let connections = cores.iter().cycle().take(1000).map(|core| core.connection(16 * MIB));
+            let unread = Vec::from_iter(connections.filter_map(|it| it.try_reserve_unread(MIB)));
+            let further = cores[0].connection(16 * MIB);
+            assert!(further.is_overdrawn() && further.try_reserve_unread(1000).is_some());
+            unread.len()
+        };
+        assert_eq!([1, 2, 4].map(unread_mib), [97, 129, 129]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{Scope, Service, encode};
 use crate::call::{Messages, Reply};
 use crate::grpc::method::{SERVICES, Services};
 use crate::grpc::status::quoted;
-use crate::grpc::{Code, guard};
+use crate::grpc::{Code, Status, guard};
 use crate::keyspace::Store;
 use v1::server_reflection_request::MessageRequest;
 use v1::server_reflection_response::MessageResponse;
@@ -161,8 +161,11 @@ pub(crate) async fn serve<E: Env, S: Store>(
             let due = Some(scope.deadline(deadline));
             let next = guard(scope.env(), due, |context| answers.poll_gone(context), messages.next()).await;
             let Some(message) = next.flatten()? else { return Ok(()) };
-            let (request, _reserved) = message.decode()?;
-            answers.send(encode(scope, &service.reflection.answer(request))?).await?;
+            let (request, reserved) = message.decode()?;
+            let frame = encode(scope, &service.reflection.answer(request))?;
+            let _unread =
+                reserved.budget().try_reserve_unread(frame.len()).ok_or_else(Status::no_room_for_answer)?;
+            answers.send(frame).await?;
         }
     };
     let outcome = answering.await;

@@ -76,7 +76,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let sending = async {
         while !page.headers.is_empty() {
             let frame = encode(scope, &std::mem::take(&mut page))?;
-            let reserved = budget.force_reserve(frame.len());
+            let reserved = budget.try_reserve_unread(frame.len()).ok_or_else(Status::no_room_for_answer)?;
             answers.send(frame).await?;
             drop(reserved);
             let due = scope.deadline(deadline.filter(|deadline| *deadline > scope.env().now()));

@@ -8,7 +8,7 @@ use distribkv_client::wire::batch::{SHARD_BYTES_MAX, SHARD_OPERATIONS_MAX};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::shard_operation::Operation;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::call::{Answered, Body, Request};
+use distribkv_shard::route::call::{Answered, Body, Failure, FailureKind, Request};
 use distribkv_state::kv::{BATCH_OPERATIONS_MAX, Command, Query, QueryAnswer};
 use prost::encoding::{self, WireType};
 
@@ -18,6 +18,7 @@ use super::convert::{answer, expiry};
 use super::features::require_shard_batches;
 use super::{Answer, call_checked, has_room, read_when_free};
 use crate::access::Caller;
+use crate::call::long_calls::SHORT_CALL_BYTES;
 use crate::grpc::{Code, RawMessage, Status, frame};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
@@ -120,7 +121,13 @@ pub(super) async fn run<E: Env, S: Store>(
         if bytes > read_bytes_max && matches!(answered.body, Body::Query(_)) {
             return Ok(Answer::NoRoom(bytes));
         }
-        if has_room(scope, budget, &answered)? {
+        // The items of a stream are admitted together, so even their short answers can add up to too much.
+        let lacks_memory = bytes > SHORT_CALL_BYTES + reserved.bytes() && budget.is_exhausted();
+        if lacks_memory && batch.request.is_change() {
+            scope.log_dropped_answer();
+            return Err(Status::of_failure(&Failure::of(FailureKind::OutcomeUnknown)));
+        }
+        if !lacks_memory && has_room(scope, budget, &answered)? {
             return encode(scope, answered, &mut begun).map(Answer::Frame);
         }
         // Calls that wait for room keep only that of their decoded requests.

@@ -73,8 +73,9 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let answering = pin!(or(answer(scope, service, budget, caller, message, deadline), stopping));
     match guard(env, None, |context| reply.poll_gone(context), answering).await.flatten() {
         Ok(frame) => {
-            if let Some(blocked) = reply.finish(&frame) {
-                let _reserved = budget.force_reserve(frame.len());
+            if let Some(blocked) = reply.finish(&frame)
+                && let Some(_reserved) = blocked.reserve(scope, budget, &frame)
+            {
                 Box::pin(blocked.send(scope, scope.deadline(None), frame)).await;
             }
         }
@@ -92,7 +93,7 @@ async fn answer<E: Env, S: Store>(
 ) -> Result<Bytes, Status> {
     let (env, shards) = (scope.env(), scope.store().identity().shards);
     let (request, reserved) = message.decode::<v1::WaitRequest>()?;
-    let _memory = long_calls::keep_request(scope, caller, reserved)?;
+    let _memory = long_calls::keep_wait(scope, caller, reserved)?;
     let (until, deadline) = times(scope, request.timeout_ms, deadline);
     let shard = read_of(&request, &Bounds { limits: scope.kv_limits(), shards })?.shard;
     // A slice would keep the whole input buffer of its connection.

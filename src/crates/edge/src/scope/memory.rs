@@ -22,6 +22,8 @@ pub struct ClientMemory {
     pub(crate) node_memory: NodeMemory,
     pub(crate) answers: Pool,
     pub(crate) long_calls: Pool,
+    /// The part of `long_calls` that waits for keys may take. They allocate from both.
+    pub(crate) key_waits: Pool,
     pub(crate) snapshots: Arc<SnapshotTurns>,
     pub(crate) rate_limiters: Arc<RateLimiters>,
 }
@@ -32,6 +34,8 @@ impl ClientMemory {
             node_memory: node_memory.clone(),
             answers: Pool::new(answer_bytes, node_memory),
             long_calls: Pool::new(long_call_bytes, node_memory),
+            // The node must not count these bytes twice.
+            key_waits: Pool::new(long_call_bytes / 4 * 3, &NodeMemory::default()),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
         }
