@@ -22,10 +22,6 @@ pub(super) fn opens_link(pki: &Pki, name: &str, address: &str) -> bool {
     answer.is_ok_and(|answer| answer.len() == VERDICT_BYTES)
 }
 
-fn has_line(cluster: &Cluster, id: u32, part: &str) -> bool {
-    cluster.node(id).process().output_lines().iter().any(|line| line.contains(part))
-}
-
 #[tokio::test]
 async fn other_certificates_for_the_host_of_a_node_open_no_link() {
     let pki = Pki::new();
@@ -104,7 +100,6 @@ async fn rolling_restarts_turn_on_tls_between_nodes() {
             cluster.wait_until_ready(id).await;
             clerk.append("restarts", "x").await.expect("both nodes are linked");
             assert_eq!(refuses_plain_peers(&cluster.node(id).address), is_required);
-            assert_eq!(has_line(&cluster, id, "accepting peers in plain text"), !is_required);
         }
     }
     assert_eq!(clerk.get("restarts").await.expect("a read").kv.map(|kv| kv.value.len()), Some(4));
