@@ -218,7 +218,7 @@ fn start(args: &LocalArgs, node: u16, peers: &[String], events: &mpsc::Sender<Ev
         command.args(["--shards", &shards.to_string()]);
     }
     if let Some(tls) = tls_of(args) {
-        tls.add_node_flags(&mut command);
+        command.arg("--certs-dir").arg(tls.dir);
     }
     // With its own process group, the node gets no Ctrl-C from the terminal, only the SIGTERM of `stop`.
     command.process_group(0);

@@ -2,7 +2,6 @@
 //! the client `root`. The key of the CA is not stored.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::{fs, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -50,17 +49,6 @@ impl LocalTls {
         ca.issue(Subject { name: Subject::NODE, hosts, days: VALID_DAYS })?.write(&self.dir, "node")?;
         ca.issue(Subject { name: "root", hosts: &[], days: VALID_DAYS })?.write(&self.dir, "client")?;
         fs::write(self.dir.join("ca.crt"), ca.pem())
-    }
-
-    /// Adds the flags for mutual TLS with clients and peers to the command of a node.
-    pub fn add_node_flags(&self, command: &mut Command) {
-        for prefix in ["--", "--peer-"] {
-            for (flag, file) in [("cert", "node.crt"), ("key", "node.key"), ("trusted-ca", "ca.crt")] {
-                command.arg(format!("{prefix}{flag}-file")).arg(self.dir.join(file));
-            }
-            command.arg(format!("{prefix}client-cert-auth"));
-        }
-        command.args(["--peer-cert-allowed-cn", Subject::NODE]);
     }
 
     /// The flags for kvctl, loadgen, etcdctl and curl, each followed by a space.

@@ -25,13 +25,17 @@ async fn certificates_of_several_calls_serve_one_cluster() {
     let pki = Pki::new();
     assert_exit(&pki.run(KVCTL, &format!("{CREATE} --node localhost,127.0.0.1")).await, 0, "created the CA");
     assert_exit(&pki.run(KVCTL, &format!("{CREATE} --client 007")).await, 0, "certs/007.crt");
-    let flags = [FOR_CLIENTS, FOR_PEERS].concat().replace("-file ", "-file certs/localhost/");
-    let cluster = pki.cluster(2, &flags).await;
+    let cluster = pki.cluster(2, "--certs-dir certs/localhost").await;
     let address = &cluster.node(1).address;
 
     let client = "--cacert certs/ca.crt --cert certs/007.crt --key certs/007.key";
     assert_exit(&pki.run(KVCTL, &format!("{client} --endpoints {address} put a b")).await, 0, "ok");
     assert_exit(&pki.run("curl", &format!("-sS {client} https://{address}/version")).await, 0, "etcdserver");
+    let without_certificate = format!("-sS --cacert certs/ca.crt https://{address}/version");
+    assert_ne!(pki.run("curl", &without_certificate).await.code, Some(0));
+    for (flags, reason) in [("=", "needs a value"), (" certs/localhost --key-file other", "other")] {
+        assert_exit(&pki.run(KVSERVER, &format!("--dry-run --certs-dir{flags}")).await, 2, reason);
+    }
     // Python's `ssl` verifies this strictly.
     let verify = "verify -x509_strict -CAfile certs/ca.crt -purpose";
     for (check, code) in [

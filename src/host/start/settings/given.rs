@@ -3,7 +3,9 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
+use distribkv_client::tls::Subject;
 use toml::Value;
 
 use super::table::{Kind, Row, etcd_row, flag_row};
@@ -120,6 +122,25 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
     // At the end, no other word can become its value.
     rest.extend(incomplete.map(|row| format!("--{}", row.flag).into()));
     (rest, flags)
+}
+
+/// The flags that `--certs-dir` stands for.
+pub(super) fn flags_of_certs_dir(given: &Given) -> Result<Vec<Given>, String> {
+    if given.value.is_empty() {
+        return Err(format!("{given} needs a value"));
+    }
+    let file = |name| Path::new(&given.value).join(name).into_os_string();
+    let flags = [
+        ("cert-file", file("node.crt")),
+        ("key-file", file("node.key")),
+        ("trusted-ca-file", file("ca.crt")),
+        ("client-cert-auth", "true".into()),
+        ("peer-cert-file", file("node.crt")),
+        ("peer-key-file", file("node.key")),
+        ("peer-trusted-ca-file", file("ca.crt")),
+        ("peer-cert-allowed-cn", Subject::NODE.into()),
+    ];
+    Ok(flags.map(|(flag, value)| Given { row: etcd_row(flag), value, ..given.clone() }).into())
 }
 
 /// The name and the value of `-name`, `--name` or `--name=value`.

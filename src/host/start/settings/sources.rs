@@ -15,7 +15,7 @@ use distribkv_base::input::{duration, path, text};
 use distribkv_cluster::config::{PROFILES, Settings, built_in_profile};
 
 use super::etcd_file;
-use super::given::{Given, Source};
+use super::given::{Given, Source, flags_of_certs_dir};
 use super::table::{Kind, Protects, Row, etcd_row, rows};
 
 /// The flags of etcd that must not be empty. An empty password would leave the node open.
@@ -34,7 +34,9 @@ pub struct Sources {
 impl Sources {
     /// Combines variables and flags with the files that they name.
     pub fn read(variables: Vec<Given>, flags: Vec<Given>) -> Result<Self, String> {
-        let mut all = [variables, flags].concat();
+        let certs_dir = flags.iter().rfind(|it| it.row.flag == "certs-dir");
+        let implied = certs_dir.map(flags_of_certs_dir).transpose()?.unwrap_or_default();
+        let mut all = [variables, implied, flags].concat();
         // Templates write the settings that are not in use with an empty value. An empty list of members
         // stays, so that it founds no cluster.
         let may_be_unset = |row: &Row| match row.kind {

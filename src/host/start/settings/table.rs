@@ -201,6 +201,8 @@ const FURTHER: &[Row] = &[
 
 #[rustfmt::skip]
 const SECURITY: &[Row] = &[
+    flag("certs-dir", PATH, "This node's directory from `kvctl cert create`. Clients and other nodes then \
+        need a certificate of its CA. The flags below override it"),
     shared("root-password-file", PATH, "If access control is off, give the user root the password in the \
         first line of this file, and turn it on")
         .sets("node.root_password_file").protects(Yes).on_all_nodes(),
