@@ -200,7 +200,7 @@ func TestLockWaiterContinuesItsPauseAfterARenewal(t *testing.T) {
 	q.isFirst = true
 	wait := func() {
 		q.renewAt = time.Now().Add(50 * time.Millisecond)
-		q.wait(t.Context(), KeyValue{Key: "a", ModRevision: 3, Value: []byte("x")})
+		q.wait(t.Context(), KeyValue{Key: "a", Version: 1, ModRevision: 1, Value: []byte("x")})
 	}
 	eventually(t, func() bool { wait(); return q.refusals.longest > 0 })
 	q.refusals.pausedUntil = time.Now().Add(time.Hour)

@@ -189,7 +189,6 @@ func TestRefusedWaitsPoll(t *testing.T) {
 }
 
 func TestOverloadedWaitsBackOff(t *testing.T) {
-	t.Parallel()
 	f, clerk := newFakeWithClerk(t, Config{})
 	f.serveWaits(refuse(codes.ResourceExhausted, wire.Reason_Overloaded))
 	start := time.Now()
