@@ -5,7 +5,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-use distribkv::host::exit::Exit;
+use distribkv::host::exit::{Exit, code};
 use distribkv::host::join::Contacts;
 use distribkv::host::lone;
 use distribkv::host::open::{NodeConfig, create_joined};
@@ -38,6 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REPEAT_AFTER: u32 = 120;
 /// The questions before a node believes a contact that may be outdated.
 const PATIENCE: u32 = 4;
+/// A running node may remove a file while a dry run reads its directory.
+const POLICY_READS_MAX: u32 = 5;
 
 /// Runs a node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), Exit> {
@@ -137,22 +139,27 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
 }
 
 /// Refuses a node that would exit as soon as it has read its policy.
-fn check_users(mut plan: Plan, directory: &Directory) -> Result<Plan, Exit> {
+fn check_users(plan: Plan, directory: &Directory) -> Result<Plan, Exit> {
     let exposure = Listening { setup: &plan.setup, addresses: &addresses_of(&plan.setup) }.exposure();
     let Some(refusal) = exposure.without_users else { return Ok(plan) };
     let (settings, store) = (plan.setup.settings.clone(), directory.store.clone());
     let is_on = executor::run("kv-check", async move |env| {
-        Ok(SourceDirectories::has_access_control(env, &settings, &store).await.map_err(|it| it.to_string()))
+        let read = || SourceDirectories::has_access_control(env, &settings, &store);
+        let mut is_on = read().await;
+        for _ in 1..POLICY_READS_MAX {
+            if is_on.is_err() {
+                is_on = read().await;
+            }
+        }
+        is_on.map_err(|error| Exit::Message {
+            code: code::FAILURE,
+            text: format!(
+                "cannot read whether access control is on, which this node needs: {error}. Try again, or \
+                 set --root-password-file, which changes nothing if it is on"
+            ),
+        })
     })?;
-    match is_on {
-        Ok(true) => {}
-        Ok(false) => return Err(Exit::Usage(refusal)),
-        Err(error) => plan.setup.warnings.push(format!(
-            "cannot read whether access control is on ({error}); if `kvctl auth status` shows that it is \
-             off, the node will exit with code 2"
-        )),
-    }
-    Ok(plan)
+    if is_on { Ok(plan) } else { Err(Exit::Usage(refusal)) }
 }
 
 /// The addresses that the listeners would have. Blocks.
