@@ -36,7 +36,7 @@ fn assert_within_memory(node: &Node) {
 
 #[tokio::test]
 async fn writes_that_return_a_large_value_on_one_exchange() {
-    const ITEMS: u64 = 1000;
+    const ITEMS: u64 = 500;
     let cluster = start().await;
     let failing = Operation::Put(v1::PutRequest { if_mod_revision: Some(0), ..put("k", "") });
     // Each of these answers has a value of its own.

@@ -193,7 +193,7 @@ impl BlockedReply {
         budget: &Budget,
         frame: &Bytes,
     ) -> Option<Reservation> {
-        let reserved = budget.try_reserve_unread(frame.len());
+        let reserved = if budget.fills_node() { None } else { budget.try_reserve_unread(frame.len()) };
         if reserved.is_none() {
             scope.log_refusal("too many unread answers: further ones are dropped");
         }
@@ -203,6 +203,7 @@ impl BlockedReply {
     /// Sends the message as the client's windows open, and then the trailers. The caller holds its
     /// reservation.
     pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {
+        let _memory = scope.memory().claim_waiting_call();
         let mut answers = Answers::new(self.stream, self.timer, scope, Some(deadline));
         answers.outlast_deadline(scope);
         if answers.send(frame).await.is_ok() {

@@ -419,7 +419,10 @@ pub(crate) async fn retry<E: Env, S: Store>(
     retry: Retry,
     mut reply: Reply,
 ) {
-    let deadline = retry.deadline;
+    if budget.fills_node() {
+        return reply.fail(scope, &Status::too_many_bytes_in_flight());
+    }
+    let (deadline, _memory) = (retry.deadline, scope.memory().claim_waiting_call());
     let answering = pin!(retry.when_free(scope, budget));
     match guard(scope.env(), None, |context| reply.poll_gone(context), answering).await {
         Guarded::Done(Ok((frame, _reserved))) => {

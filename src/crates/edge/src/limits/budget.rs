@@ -275,13 +275,15 @@ impl Budget {
             || self.is_exhausted()
     }
 
-    /// Whether no connection may exceed the limits any more. On a small node, the cores together reach the
-    /// half of its memory first.
+    /// Whether no connection may exceed the limits any more.
     pub(crate) fn is_exhausted(&self) -> bool {
-        let (core, node) = (&self.core, self.node_memory());
-        core.free() == 0
-            && (core.counted() / EXHAUSTED_MULTIPLE > core.bytes_max.get()
-                || node.sum(Use::Clients) > node.plan().data)
+        let core = &self.core;
+        core.free() == 0 && (core.counted() / EXHAUSTED_MULTIPLE > core.bytes_max.get() || self.fills_node())
+    }
+
+    /// Whether all clients together take more than half of the node's memory.
+    pub(crate) fn fills_node(&self) -> bool {
+        self.node_memory().sum(Use::Clients) > self.node_memory().plan().data
     }
 
     /// Whether it belongs to a created keyspace that exceeds the core's limit by half, or strains the heap.

@@ -16,7 +16,8 @@
 //!   its flow control window.
 //! - Encoded answers are limited as well while the client does not read. Further ones wait in their
 //!   original form, which needs no copy if the value is on this node. They still pin their values, so the
-//!   long ones count against the caches, and are dropped while the heap is almost full.
+//!   long ones count against the caches, and are dropped while the heap is almost full. No long answer
+//!   is encoded while the memory for clients is exhausted.
 //! - The stream ends after every operation that was read is answered. UNAVAILABLE at its end therefore
 //!   applies to the operations that were not read. If the client does not read its answers, the stream ends
 //!   earlier, with a status that makes no statement about any operation.
@@ -41,6 +42,7 @@ use slab::Slab;
 use super::session_ends::Stream;
 use super::{ANSWER_BYTES_SHORT, Scope};
 use crate::access::Caller;
+use crate::call::long_calls::SHORT_CALL_BYTES;
 use crate::call::{Answers, Messages, Reply};
 use crate::grpc::{CallError, Code, Guarded, RawMessage, Status, frame, guard};
 use crate::http2::Gone;
@@ -54,6 +56,8 @@ use v1::pipeline_response::Outcome;
 
 /// A stream may have a backlog of this length even if the heap is almost full.
 const KEPT_ANSWERS_MIN: usize = 8;
+/// An idle stream frees a larger buffer.
+const IDLE_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn serve<E: Env, S: Store>(
     scope: &Scope<E, S>,
@@ -71,6 +75,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
         bytes_max: scope.limits().pipeline_bytes_max,
         budget: budget.clone(),
         out: RefCell::default(),
+        out_claim: budget.node_memory().claim(Use::Clients),
         backlog: RefCell::default(),
         operations: RefCell::default(),
         bytes: Cell::new(0),
@@ -128,6 +133,8 @@ struct PipelineState<O> {
     bytes_max: usize,
     budget: Budget,
     out: RefCell<BytesMut>,
+    /// The bytes of `out`, rounded down. They count as in flight only once they are being sent.
+    out_claim: MemoryClaim,
     /// The answers that wait for room in `out`. Their operations count as unanswered.
     backlog: RefCell<VecDeque<(Answer, Option<MemoryClaim>)>>,
     /// The unanswered operations, by the number of their submission.
@@ -174,7 +181,9 @@ impl<O: PipelineOrder> PipelineState<O> {
     /// Encodes available answers until `out` is full.
     fn collect(&self, context: &mut Context<'_>) {
         loop {
-            self.is_full.set(self.out.borrow().len() >= self.bytes_max);
+            let out_bytes = self.out.borrow().len();
+            self.out_claim.set(out_bytes - out_bytes % ANSWER_BYTES_SHORT);
+            self.is_full.set(out_bytes >= self.bytes_max);
             if self.is_full.get() {
                 while let Some(answer) = self.next_answer(context) {
                     let unread = self.count_unread(&answer);
@@ -189,6 +198,8 @@ impl<O: PipelineOrder> PipelineState<O> {
             let operation = operation.unwrap_or_else(|| panic!("answer to unknown operation {number}"));
             self.bytes.set(self.bytes.get() - operation.bytes);
             self.room.raise();
+            let outcome =
+                if self.budget.is_exhausted() { limited(outcome, SHORT_CALL_BYTES) } else { outcome };
             self.answer(operation.tag, operation.begun, outcome);
         }
     }
@@ -208,12 +219,7 @@ impl<O: PipelineOrder> PipelineState<O> {
         };
         let lacks_memory = self.budget.node_memory().is(HeapPressure::Full)
             && (self.backlog.borrow().len() >= KEPT_ANSWERS_MIN || self.budget.is_overdrawn());
-        if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
-            // Not even a read is refused, because later operations may have been applied.
-            let text = "the operation was executed, but the node has no memory for more unread answers";
-            return Some((number, Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, text))));
-        }
-        Some((number, outcome))
+        Some((number, if lacks_memory { limited(outcome, ANSWER_BYTES_SHORT) } else { outcome }))
     }
 
     /// Encodes the result of an operation.
@@ -247,13 +253,29 @@ impl<O: PipelineOrder> PipelineState<O> {
                 // `collect` has stopped early, and no answer of the backlog wakes the task.
                 context.waker().wake_by_ref();
             }
+            self.out_claim.set(0);
             return Poll::Ready(Some(self.out.borrow_mut().split().freeze()));
         }
-        if self.is_input_finished.get() && self.operations.borrow().is_empty() {
-            return Poll::Ready(None);
+        if !self.operations.borrow().is_empty() {
+            return Poll::Pending;
         }
-        Poll::Pending
+        if self.out.borrow_mut().try_reclaim(IDLE_BUFFER_BYTES_MAX + 1) {
+            self.out.take();
+        }
+        if self.is_input_finished.get() { Poll::Ready(None) } else { Poll::Pending }
     }
+}
+
+/// Drops a result above this size. Not even a read is refused: later operations may have been applied.
+fn limited(
+    outcome: Result<v1::OperationResult, Status>,
+    bytes_max: usize,
+) -> Result<v1::OperationResult, Status> {
+    if outcome.as_ref().is_ok_and(|result| result.encoded_len() > bytes_max) {
+        let text = "the operation was executed, but the node has no memory for more unread answers";
+        return Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, text));
+    }
+    outcome
 }
 
 /// Sends answers as they become available, until all are sent.
@@ -438,6 +460,7 @@ mod tests {
             bytes_max,
             budget: budget.clone(),
             out: RefCell::default(),
+            out_claim: node_memory.claim(Use::Clients),
             backlog: RefCell::default(),
             operations: RefCell::default(),
             bytes: Cell::new(0),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distribkv_base::node_memory::NodeMemory;
+use distribkv_base::node_memory::{MemoryClaim, NodeMemory, Use};
 use distribkv_env::metrics::{Metric, Readings};
 
 use super::options::EdgeOptions;
@@ -15,6 +15,9 @@ use crate::limits::snapshot_turns::SnapshotTurns;
 pub(crate) const MEMORY_PER_WEIGHT: usize = 3;
 /// The pool of large answers, as a multiple of the largest one. A connection gets three quarters of a pool.
 const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
+
+/// The measured memory of a unary call that waits for its client, beyond its bytes in flight.
+const WAITING_CALL_BYTES: usize = 12 << 10;
 
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
@@ -65,6 +68,13 @@ impl ClientMemory {
         watches.window_bytes_max = watches.window_bytes_max.min(watches.event_bytes_max / 4);
         watches.cache_bytes_max = watches.cache_bytes_max.min(watches.event_bytes_max / 4);
         options
+    }
+
+    /// Counts a unary call while it waits for its client.
+    pub(crate) fn claim_waiting_call(&self) -> MemoryClaim {
+        let claim = self.node_memory.claim(Use::Clients);
+        claim.set(WAITING_CALL_BYTES);
+        claim
     }
 
     /// Adds the pools to a scrape. Only one core may do so, because the values of all cores are added up.
