@@ -60,6 +60,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
     log(directory.forced_notice(&given).as_slice());
     loop {
         let (mut plan, mut tls) = check(&given, &directory)?;
+        in_place::check_ports(&plan.setup, &directory)?;
         // A node with data may have to find out whether the original of its directory still listens.
         if directory.node().is_none() {
             bound.bind(&plan.setup, false)?;

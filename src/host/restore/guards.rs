@@ -37,19 +37,10 @@ pub(super) async fn check_system_group<E: Env>(
     let Some(source) = survivors.shards.get(&shard) else { return Ok(()) };
     let (replay, report) = NewShard { env, settings, dir, shard, counter }.replay(source).await?;
     let head = replay.0.get(POLICY_KEY).await?.and_then(|stored| Head::decode(&stored).ok());
-    if report.losses.is_empty() || head.is_some_and(is_enabled) {
+    if report.losses.is_empty() || head.is_some_and(|it| it.is_enabled()) {
         return Ok(());
     }
     Err(unprotected("the system group has lost data, which may have turned access control on"))
-}
-
-fn is_enabled(mut head: Head) -> bool {
-    while let Some(wanted) = head.wanted() {
-        for keyspace in wanted {
-            head.add(keyspace, &[]).expect("an empty part is valid");
-        }
-    }
-    head.finish().is_enabled()
 }
 
 /// Where a node would serve the ports of its keyspaces. The default has no address.
