@@ -146,9 +146,8 @@ pub fn check(
              pose as a node, set --insecure"
         ));
     }
-    // kubeadm gives etcd such certificates, from a CA that signs for no other program.
-    let is_tolerated = setup.founders.is_some() || setup.settings.node.insecure;
-    if has_ambiguous_name && !is_tolerated && listening.remote(|port| port.role.serves_links()).is_some() {
+    let needs_links_verified = |port: &Port| port.role.serves_links() && !setup.settings.node.insecure;
+    if has_ambiguous_name && listening.remote(needs_links_verified).is_some() {
         faults.push(
             "clients and peers share a CA, and the common name in --peer-cert-file is a host, so a client's \
              certificate for a node's host would count as that node's. Use a separate CA for peers, or list \

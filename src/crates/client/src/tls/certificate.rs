@@ -18,6 +18,7 @@ const MALFORMED: &str = "the certificate is malformed";
 pub(super) struct Certificate {
     /// The last common name of the subject, as in etcd.
     pub(super) common_name: Option<String>,
+    pub(super) issuer_name: Option<String>,
     /// The hosts in `subjectAltName`, as openssl writes them.
     pub(super) alt_names: Vec<String>,
     /// The subject, the issuer and the public key in DER.
@@ -37,6 +38,7 @@ impl Certificate {
     pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|_| MALFORMED)?;
         let name = parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let issuer_name = parsed.issuer().iter_common_name().last().and_then(|name| name.as_str().ok());
         let alt_names = parsed.subject_alternative_name().ok().flatten();
         let alt_names = alt_names.iter().flat_map(|names| &names.value.general_names);
         let (allows_server, allows_client) = match parsed.extended_key_usage() {
@@ -52,6 +54,7 @@ impl Certificate {
         let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         Ok(Self {
             common_name: name.filter(|name| !name.is_empty()).map(str::to_owned),
+            issuer_name: issuer_name.map(str::to_owned),
             alt_names: alt_names.filter_map(host_of).collect(),
             subject: parsed.subject().as_raw().to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),

@@ -13,7 +13,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -25,7 +25,7 @@ use super::certificate::{Certificate, now};
 use super::credentials::{KeyPair, client_config};
 use super::error::TlsError;
 use super::explain::Explainer;
-use super::fault::Holder;
+use super::fault::{Fault, Holder};
 use super::files::{Contents, Files, NodeFiles, Reloadable};
 use super::handshake::{Handshake, Turn, server_name};
 use super::node_names::NodeNames;
@@ -210,6 +210,7 @@ impl NodeTls {
                 allowed: allowed_names("peer", allowed_common_names, allowed_hosts)?,
                 explainer: Arc::clone(&explainer),
                 clients: tls.clients.clone(),
+                in_use: Mutex::default(),
                 rules,
             };
             let configs = Reloadable::load(&explainer.files, &more, Box::new(move |it| peers.configs(it)))?;
@@ -278,7 +279,7 @@ impl NodeTls {
             return false;
         };
         clients.trust.is_trusted_by(&peers.trust)
-            && peers.node_names.as_ref().is_some_and(NodeNames::is_named_like_host)
+            && peers.node_names.as_ref().is_some_and(|names| names.is_ambiguous)
     }
 
     /// The expiry of each certificate file.
@@ -413,10 +414,23 @@ struct PeerRules {
     allowed: AllowedNames,
     explainer: Arc<Explainer>,
     clients: Option<Arc<Side>>,
+    /// The verifier of the files in use, if it accepts the name of this node.
+    in_use: Mutex<Option<Arc<Verifier>>>,
     rules: Restrictions,
 }
 
 impl PeerRules {
+    /// Refuses a new certificate whose name would cost this node its links at their next handshake. The other
+    /// nodes most likely have the rules that have accepted its present one.
+    fn replace(&self, verifier: &Arc<Verifier>, own: Presented<'_>) -> Result<(), Fault> {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(previous) = &*in_use {
+            previous.check_names(own)?;
+        }
+        *in_use = verifier.check_names(own).is_ok().then(|| Arc::clone(verifier));
+        Ok(())
+    }
+
     fn configs(&self, contents: &Contents) -> Result<Configs, TlsError> {
         let own = KeyPair::of(contents, Holder::Node)?;
         let (Some(own), Some(cert), Some(ca)) = (own, &contents.cert, &contents.ca) else {
@@ -450,6 +464,7 @@ impl PeerRules {
             verifier
                 .check_chain(presented(client), Purpose::Client)
                 .map_err(|it| client_cert.error(reason(it)))?;
+            self.replace(&verifier, presented(client)).map_err(|it| client_cert.error(reason(it.into())))?;
         }
         let expiry = |setting, path: &PathBuf, not_after| Expiry { setting, path: path.clone(), not_after };
         let mut expiries = vec![

@@ -20,10 +20,16 @@ const NUMBER: &str = "\0number";
 const HOST: &str = "\0host";
 const FIRST_LABEL: &str = "\0label";
 
+/// kubeadm names each member's certificate like its host. That CA signs for no other program on the host, and
+/// its clients' certificates are not valid for servers.
+const KUBEADM_CA: &str = "etcd-ca";
+
 pub(super) struct NodeNames {
     clients: Arc<Side>,
     /// The patterns of this node's own certificates.
     own: BTreeSet<String>,
+    /// Whether the certificates of other programs would follow one of them.
+    pub(super) is_ambiguous: bool,
 }
 
 impl fmt::Debug for NodeNames {
@@ -34,12 +40,10 @@ impl fmt::Debug for NodeNames {
 
 impl NodeNames {
     pub(super) fn new(clients: Arc<Side>, own: &[&CertificateDer<'_>]) -> Self {
-        let own = own.iter().filter_map(|leaf| Certificate::parse(leaf).ok());
-        Self { clients, own: own.flat_map(|leaf| patterns(&leaf)).collect() }
-    }
-
-    pub(super) fn is_named_like_host(&self) -> bool {
-        self.own.contains(HOST)
+        let leaves = Vec::from_iter(own.iter().filter_map(|leaf| Certificate::parse(leaf).ok()));
+        let own: BTreeSet<_> = leaves.iter().flat_map(patterns).collect();
+        let is_of_kubeadm = leaves.iter().all(|leaf| leaf.issuer_name.as_deref() == Some(KUBEADM_CA));
+        Self { clients, is_ambiguous: own.contains(HOST) && !is_of_kubeadm, own }
     }
 
     /// Refuses a certificate that a client could use, unless it is named like this node's.
@@ -75,5 +79,7 @@ fn patterns(leaf: &Certificate) -> BTreeSet<String> {
             }
         }
     }
+    // Most services are named like the first label of one of their hosts.
+    patterns.remove(FIRST_LABEL);
     patterns
 }

@@ -221,6 +221,25 @@ fn a_host_as_the_common_name_is_ambiguous_only_with_a_shared_ca_and_no_list() {
     ));
     let by_host = PeerPolicy { allowed_hosts: vec!["node.example".into()], ..PeerPolicy::default() };
     assert!(!is_ambiguous(pki.options(), by_host));
+    let kubeadm = Pki { ca: Authority::new("etcd-ca").expect("a CA"), ..pki };
+    kubeadm.write("ca.crt", kubeadm.ca.pem());
+    kubeadm.issue(Subject { name: "kv1", ..NODE }).write(kubeadm.dir.path(), "node").expect("writable");
+    assert!(!is_ambiguous(kubeadm.options(), PeerPolicy::default()));
+}
+
+#[test]
+fn a_node_keeps_its_certificate_if_its_peers_would_refuse_the_name_of_the_new_one() {
+    for (list, is_taken) in
+        [(&[][..], false), (&["node"], false), (&["node", "next"], true), (&["peer"], true)]
+    {
+        let pki = Pki::new();
+        let allowed_common_names = list.iter().map(ToString::to_string).collect();
+        let node =
+            NodeTls::load_with(pki.options(), PeerPolicy { allowed_common_names, ..Default::default() });
+        let peers = node.expect("valid files").peers.expect("links have TLS");
+        pki.issue(Subject { name: "next", ..NODE }).write(pki.dir.path(), "node").expect("writable");
+        assert_eq!(peers.configs.reload().is_ok(), is_taken, "{list:?}");
+    }
 }
 
 /// Each certificate has the address of a member, both uses, and the CA of the clients.
@@ -229,7 +248,7 @@ async fn with_a_shared_ca_a_peer_must_be_named_like_the_node() {
     for ((own, own_host), (name, host), is_node) in [
         (("node", "a.example"), ("node", "b.example"), true),
         (("db9", "db9.example"), ("db10", "db10.example"), true),
-        (("ash", "ash.example"), ("oak", "oak.example"), true),
+        (("db1", "db1.example"), ("web", "web.example"), false),
         (("ash", "ash"), ("oak", "oak"), true),
         (("etcd-peer:ash.example", "ash.example"), ("etcd-peer:oak.example", "oak.example"), true),
         (("etcd-member-ash", "ash"), ("etcd-admin-oak", "oak"), false),

@@ -163,10 +163,14 @@ impl Verifier {
 
     fn check_lists(&self, presented: Presented<'_>) -> Result<(), CertificateError> {
         self.revoked.check(presented)?;
+        Ok(self.check_names(presented)?)
+    }
+
+    pub(super) fn check_names(&self, presented: Presented<'_>) -> Result<(), Fault> {
         if let Some(names) = &self.node_names {
             names.check(presented)?;
         }
-        Ok(self.allowed.check(presented.leaf)?)
+        self.allowed.check(presented.leaf)
     }
 }
 
