@@ -32,7 +32,7 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     }
     let mut load = Command::new(&*LOADGEN);
     load.args(["--endpoints", &at_port.0, "--keyspace=etcd", "--load", "--keys=1"]);
-    Process::run(load).await.assert_error(2, &["belongs to another keyspace"]);
+    Process::run(load).await.observe(2, "belongs to another keyspace").expect("it is refused");
     at_port.assert_fails("put k native", 2, "concerns the whole cluster");
     let unknown = by_name(&kvctl, "b").put("k", "v").await;
     assert!(
