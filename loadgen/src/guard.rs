@@ -17,8 +17,8 @@ use crate::protocol::control::{self, ControlError};
 use crate::run::RunError;
 use crate::workload::keys::KEY_BYTES;
 
-/// The first key, and the ends of the ranges that loadgen's objects and numbered keys fill. If another program
-/// has a key outside of these ranges, one is the first after a start.
+/// The first key, and the ends of the ranges that loadgen's objects and numbered keys fill. If another
+/// program has a key outside of these ranges, one is the first after a start.
 const STARTS: [&[u8]; 3] = [b"\0", b"/registry/pods/ns-ff0", b"key-001"];
 /// The keys that are read from each start.
 const SAMPLE_KEYS_MAX: i64 = 100;

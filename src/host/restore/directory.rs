@@ -113,14 +113,7 @@ pub async fn restore_survivor<E: Env>(
     changes: Changes,
     counter: &WorkCounter<'_>,
 ) -> Result<SurvivorReport, RestoreError> {
-    let mut survivors = from.read(env, settings, counter).await?;
-    if changes.without_ports {
-        survivors.keyspaces.remove_ports();
-    }
-    changes.addresses.check_free(&survivors.keyspaces)?;
-    if !changes.allow_public {
-        check_system_group(env, settings, &survivors, counter).await?;
-    }
+    let mut survivors = read_survivors(env, settings, from, &changes, counter).await?;
     let restores = earlier_restores(&survivors)?;
     let node = NewNode::new(settings, cores, changes.rows.as_ref())?;
     let layout = node.layout;
@@ -174,6 +167,25 @@ pub async fn restore_survivor<E: Env>(
     let Identity { cluster: old_cluster, node: survivor, .. } = identities[0];
     let report = DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups };
     Ok(SurvivorReport { report, origins, expiring })
+}
+
+/// Fails if the copies, with these changes, would lose their protection or take the ports of their original.
+async fn read_survivors<E: Env>(
+    env: &E,
+    settings: &Settings,
+    from: &SourceDirectories,
+    changes: &Changes,
+    counter: &WorkCounter<'_>,
+) -> Result<Survivors, RestoreError> {
+    let mut survivors = from.read(env, settings, counter).await?;
+    if changes.without_ports {
+        survivors.keyspaces.remove_ports();
+    }
+    changes.addresses.check_free(&survivors.keyspaces)?;
+    if !changes.allow_public {
+        check_system_group(env, settings, &survivors, counter).await?;
+    }
+    Ok(survivors)
 }
 
 /// The warning if the survivor's replica of a keyspace is ahead of its catalog, or behind it.

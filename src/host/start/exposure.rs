@@ -69,10 +69,10 @@ impl Listening<'_> {
         }
         let address = self.remote(|port| port.role.serves_keys())?;
         Some(format!(
-            "other hosts can reach {address}, so it serves only a verified client certificate or a login, and \
-             this node has neither a CA for clients nor access control. Set --root-password-file for logins, or \
-             --cert-file, --key-file and --trusted-ca-file for certificates (see `kvctl cert`). To serve \
-             everyone, set --insecure"
+            "other hosts can reach {address}, so it serves only a verified client certificate or a login, \
+             and this node has neither a CA for clients nor access control. Set --root-password-file for \
+             logins, or --certs-dir for certificates (see `kvctl cert create`), or --cert-file, --key-file \
+             and --trusted-ca-file. To serve everyone, set --insecure"
         ))
     }
 
@@ -103,8 +103,8 @@ impl Listening<'_> {
         let has_certificate = self.setup.settings.node.cert_file.is_some();
         if let Some(address) = self.open_to_clients() {
             warnings.push(format!(
-                "insecure: while access control is off, any host that reaches {address} can read and change all \
-                 data"
+                "insecure: while access control is off, any host that reaches {address} can read and change \
+                 all data"
             ));
         }
         if let Some(address) = self.remote(|port| port.is_open_to_links) {
@@ -115,8 +115,8 @@ impl Listening<'_> {
         let is_plain = |port: &Port| port.role.serves_keys() && (port.allows_plain_text || !has_certificate);
         if let Some(address) = self.remote(is_plain) {
             warnings.push(format!(
-                "serving clients on {address} without TLS: data and passwords are readable on the network; set \
-                 --cert-file and --key-file, and use https in a URL"
+                "serving clients on {address} without TLS: data and passwords are readable on the network; \
+                 set --cert-file and --key-file, and use https in a URL"
             ));
         }
         warnings
@@ -142,8 +142,8 @@ pub fn check(
     if let Some(address) = listening.closed_to_links().filter(|_| has_peers) {
         faults.push(format!(
             "other hosts can reach {address}, so it accepts only verified links from the other nodes. Set \
-             --peer-cert-file, --peer-key-file and --peer-trusted-ca-file (see `kvctl cert`). To let any host \
-             pose as a node, set --insecure"
+             --certs-dir (see `kvctl cert create`), or --peer-cert-file, --peer-key-file and \
+             --peer-trusted-ca-file. To let any host pose as a node, set --insecure"
         ));
     }
     let needs_links_verified = |port: &Port| port.role.serves_links() && !setup.settings.node.insecure;

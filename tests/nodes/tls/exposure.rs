@@ -180,14 +180,15 @@ async fn a_stranger_gets_no_key_name_or_change_from_any_port() {
     let scraped = page(&metrics, "/metrics/keyspaces", &format!("Authorization: Bearer {token}\r\n")).await;
     assert!(scraped.1.contains("crimson"), "{scraped:?}");
 
-    // A stream does not keep its access when access control ends.
+    assert_stream_ends_with_access_control(cluster.node(1), &operator, &token).await;
+}
+
+async fn assert_stream_ends_with_access_control(node: &Node, operator: &Node, token: &str) {
     let path = "/distribkv.v1.KV/Pipeline";
     let request = request_of(path, "k", 0).expect("it names a key");
-    let mut stream = Stream::open(cluster.node(1), &token, path, request.clone()).await.expect("a login");
+    let mut stream = Stream::open(node, token, path, request.clone()).await.expect("a login");
     stream.next::<()>().await.expect("an answer");
-    first_result(&operator, &token, "/etcdserverpb.Auth/AuthDisable", ().encode_to_vec())
-        .await
-        .expect("local");
+    first_result(operator, token, "/etcdserverpb.Auth/AuthDisable", ().encode_to_vec()).await.expect("local");
     stream.send(request);
     let outcome = stream.next::<v1::PipelineResponse>().await.map(|answer| answer.outcome);
     assert!(format!("{outcome:?}").contains(REFUSAL), "{outcome:?}");

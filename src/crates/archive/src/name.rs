@@ -4,7 +4,7 @@
 //! KEYSPACE/TIMELINE/snapshot-REVISION-TIME.db     a snapshot of etcd
 //! KEYSPACE/TIMELINE/events-FIRST-LAST-TIME        the events of these revisions
 //! KEYSPACE/TIMELINE/conflict                      text: a writer has met another history with this id
-//! KEYSPACE/TIMELINE/fenced                        text: it is fenced, so a restored cluster must fence it too
+//! KEYSPACE/TIMELINE/fenced                        text: it is fenced, so a restored cluster fences it too
 //! ```
 //!
 //! Revisions have 19 digits, so that names sort by them.

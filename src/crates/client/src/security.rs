@@ -86,7 +86,7 @@ impl Security {
         self.keyspace.is_some()
     }
 
-    /// Whether `etcd` is selected by name. That sends no preamble, so the client checks the server's identity.
+    /// Whether `etcd` is selected by name. That sends no preamble, so the client checks the server's id.
     #[doc(hidden)]
     #[must_use]
     pub fn names_default_keyspace(&self) -> bool {

@@ -147,8 +147,14 @@ impl Side {
     /// Keeps checking the certificate of a connection whose handshake has used these files.
     fn follow(&self, session: &mut Session, purpose: Purpose, used: &Configs) {
         if let Some(verifier) = used.verifier.as_ref().filter(|verifier| !verifier.accepts_all) {
-            self.open.add(session, purpose, verifier);
+            let chain = session.connection.peer_certificates().unwrap_or_default();
+            session.verified = self.open.add(chain, purpose, verifier);
         }
+    }
+
+    /// Whether one of the current CAs has signed this certificate for a client.
+    fn trusts_client(&self, presented: Presented<'_>) -> bool {
+        self.verifier().is_some_and(|verifier| verifier.check_chain(presented, Purpose::Client).is_ok())
     }
 }
 
@@ -448,8 +454,11 @@ impl PeerRules {
         };
         let needs_names = !self.allowed.has_list() && !self.rules.are_peers_unverified;
         let own_names = [&own, client].map(|pair| presented(pair).leaf);
+        let clients = self.clients.clone().filter(|_| needs_names);
+        let node_names =
+            clients.map(|clients| NodeNames::new(&own_names, Box::new(move |it| clients.trusts_client(it))));
         let verifier = Arc::new(Verifier {
-            node_names: self.clients.clone().filter(|_| needs_names).map(|it| NodeNames::new(it, &own_names)),
+            node_names,
             members: Some(Arc::clone(&self.members)),
             allowed: self.allowed.clone(),
             revoked: Revoked::parse(contents.crl.as_ref())?,

@@ -6,14 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::Certificate;
 use super::fault::{Fault, Fix};
-use super::node::Side;
-use super::trust::{Presented, Purpose};
+use super::trust::Presented;
 
 /// The placeholders in a pattern. A zero byte keeps them apart from the text of a name.
 const NUMBER: &str = "\0number";
@@ -24,8 +22,11 @@ const FIRST_LABEL: &str = "\0label";
 /// its clients' certificates are not valid for servers.
 const KUBEADM_CA: &str = "etcd-ca";
 
+/// Whether a client could use a certificate.
+type IsOfClient = Box<dyn Fn(Presented<'_>) -> bool + Send + Sync>;
+
 pub(super) struct NodeNames {
-    clients: Arc<Side>,
+    is_of_client: IsOfClient,
     /// The patterns of this node's own certificates.
     own: BTreeSet<String>,
     /// Whether the certificates of other programs would follow one of them.
@@ -39,19 +40,17 @@ impl fmt::Debug for NodeNames {
 }
 
 impl NodeNames {
-    pub(super) fn new(clients: Arc<Side>, own: &[&CertificateDer<'_>]) -> Self {
+    pub(super) fn new(own: &[&CertificateDer<'_>], is_of_client: IsOfClient) -> Self {
         let leaves = Vec::from_iter(own.iter().filter_map(|leaf| Certificate::parse(leaf).ok()));
         let own: BTreeSet<_> = leaves.iter().flat_map(patterns).collect();
         let is_of_kubeadm = leaves.iter().all(|leaf| leaf.issuer_name.as_deref() == Some(KUBEADM_CA));
-        Self { clients, is_ambiguous: own.contains(HOST) && !is_of_kubeadm, own }
+        Self { is_of_client, is_ambiguous: own.contains(HOST) && !is_of_kubeadm, own }
     }
 
     /// Refuses a certificate that a client could use, unless it is named like this node's.
     pub(super) fn check(&self, presented: Presented<'_>) -> Result<(), Fault> {
         let leaf = Certificate::parse(presented.leaf).map_err(|cause| Fault::new(cause, Fix::Unknown))?;
-        let is_of_client =
-            || self.clients.verifier().is_some_and(|it| it.check_chain(presented, Purpose::Client).is_ok());
-        if !patterns(&leaf).is_disjoint(&self.own) || !is_of_client() {
+        if !patterns(&leaf).is_disjoint(&self.own) || !(self.is_of_client)(presented) {
             return Ok(());
         }
         let cause = format!(

@@ -1,7 +1,7 @@
 //! The certificates of the open connections, so that one that loses its trust also loses its connections.
 //!
-//! The thread that reloads the files checks them, and an executor only reads a flag. A connection fails at its
-//! next read or write, so it gets no further byte.
+//! The thread that reloads the files checks them, and an executor only reads a flag. A connection fails at
+//! its next read or write, so it gets no further byte.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,6 @@ use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::certificate::Certificate;
-use super::stream::Session;
 use super::trust::{Presented, Purpose};
 use super::verifier::Verifier;
 
@@ -59,10 +58,14 @@ impl OpenConnections {
         Self { ends_at_expiry, all: Mutex::default() }
     }
 
-    /// Adds a connection whose handshake has used this verifier.
-    pub(super) fn add(&self, session: &mut Session, purpose: Purpose, verifier: &Arc<Verifier>) {
-        let Some(chain @ [leaf, ..]) = session.connection.peer_certificates() else { return };
-        let not_after = Certificate::parse(leaf).map_or(0, |leaf| leaf.not_after);
+    /// Adds a connection whose chain this verifier has accepted. The connection has to keep the result.
+    pub(super) fn add(
+        &self,
+        chain: &[CertificateDer<'static>],
+        purpose: Purpose,
+        verifier: &Arc<Verifier>,
+    ) -> Option<Arc<Verified>> {
+        let not_after = Certificate::parse(chain.first()?).map_or(0, |leaf| leaf.not_after);
         let verified = Arc::new(Verified {
             chain: chain.to_vec(),
             purpose,
@@ -76,7 +79,7 @@ impl OpenConnections {
             all.retain(|open| open.strong_count() > 0);
         }
         all.push(Arc::downgrade(&verified));
-        session.verified = Some(verified);
+        Some(verified)
     }
 
     /// Ends the connections that the verifier refuses. Returns one fault for each of their certificates.

@@ -66,7 +66,8 @@ pub(super) async fn change<E: Env, S: Store>(
             Change::Update(node(id), with_schemes(peer_ur_ls)?)
         }
     };
-    check_links(&change, call.scope.access().node().exposure()).map_err(|error| status_of(call, error))?;
+    check_links(&change, call.scope.access().node().exposure().refuses_links)
+        .map_err(|error| status_of(call, error))?;
     let catalogs = CatalogStore::new(call.scope.env(), call.scope.store(), call.due_late());
     let (id, catalog) = catalogs.complete(&change).await.map_err(|error| status_of(call, error))?;
     catalogs.wait_until_adopted(&catalog).await;

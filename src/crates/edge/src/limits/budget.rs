@@ -8,8 +8,8 @@
 //!
 //! At a limit, new requests are refused, and so are long answers to reads, because reads can be repeated.
 //! Answers to writes may exceed the limit, because the write has already happened. New requests are then
-//! refused until the count is below it again. Only far beyond the limit are long ones dropped. Calls that were
-//! admitted together can exceed it even with short answers, so at last any answer that has to wait is dropped.
+//! refused until the count is below it again. Only far beyond the limit are long ones dropped. Calls that
+//! were admitted together can exceed it even with short answers, so at last any waiting answer is dropped.
 //!
 //! Large etcd requests wait for an `UploadPermit` instead, which keeps them well below the limits.
 //!

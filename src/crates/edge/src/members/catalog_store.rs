@@ -18,7 +18,6 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
-use crate::access::Exposure;
 use crate::keyspace::Store;
 use crate::keyspace::published::Stored;
 use crate::keyspace::store::call_system_group;
@@ -53,12 +52,8 @@ pub enum MemberError {
 }
 
 /// Refuses a member that could never link to this node.
-pub(crate) fn check_links(change: &Change, exposure: &Exposure) -> Result<(), MemberError> {
-    if exposure.refuses_links && matches!(change, Change::Add(_)) {
-        Err(MemberError::NoLinks)
-    } else {
-        Ok(())
-    }
+pub(crate) fn check_links(change: &Change, refuses_links: bool) -> Result<(), MemberError> {
+    if refuses_links && matches!(change, Change::Add(_)) { Err(MemberError::NoLinks) } else { Ok(()) }
 }
 
 /// Reads and changes the catalog, until a deadline.

@@ -46,7 +46,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     }
 
     async fn begin_change(&self, change: &Change) -> Result<Bytes, Status> {
-        check_links(change, self.scope.access().node().exposure()).map_err(status_of)?;
+        check_links(change, self.scope.access().node().exposure().refuses_links).map_err(status_of)?;
         let catalogs = self.catalogs();
         let (id, catalog) = catalogs.begin(change).await.map_err(status_of)?;
         catalogs.wait_until_adopted(&catalog).await;

@@ -34,8 +34,8 @@ pub struct SourceFlags {
     pub source_connect_to: Vec<String>,
 }
 
-pub const CERTIFICATE_DROPPED: &str = "the source is read with a client certificate, and the target needs neither a \
-    certificate nor a login, so every client could read and change the keys. Start its nodes with \
+pub const CERTIFICATE_DROPPED: &str = "the source is read with a client certificate, and the target needs \
+    neither a certificate nor a login, so every client could read and change the keys. Start its nodes with \
     --client-cert-auth, or run `kvctl auth enable`. --allow-public copies anyway";
 
 impl SourceFlags {

@@ -9,12 +9,12 @@ use distribkv_state::engine::table::Block;
 
 use crate::calls::directory::LeaderUpdate;
 use crate::route::parcel::Parcel;
-use crate::service::pace::Receipt;
 use crate::status::CoreStatus;
 use crate::storage::files::TableReadError;
 use crate::storage::log_holds::LogHolds;
 use crate::storage::shared::BlocksFor;
 use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk};
+use crate::turn::receipt::Receipt;
 use crate::turn::{Notice, ReadPurpose};
 
 /// An input of a runner, other than ticks and completed log writes.

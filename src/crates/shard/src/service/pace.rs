@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::runner_config::Config;
+use crate::turn::receipt::Receipt;
 
 /// The answers of all shards in one turn, and the bounds of a replica's part.
 const TURN_BYTES_MAX: usize = 16 << 20;
@@ -31,19 +32,6 @@ pub(crate) struct Pace {
     is_waiting: bool,
     /// Whether the last turn has used up a part.
     was_cut: bool,
-}
-
-/// Follows an answer to another core, which drops it.
-#[derive(Debug)]
-pub struct Receipt {
-    bytes: usize,
-    in_transit: Arc<AtomicUsize>,
-}
-
-impl Drop for Receipt {
-    fn drop(&mut self) {
-        self.in_transit.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
 }
 
 fn fills_part(bytes: usize, config: &Config) -> bool {
@@ -82,11 +70,7 @@ impl Pace {
 
     /// Counts an answer for another core, if it is long.
     pub(crate) fn receipt(&self, bytes: usize) -> Option<Receipt> {
-        if bytes < RECEIPT_BYTES_MIN {
-            return None;
-        }
-        self.in_transit.fetch_add(bytes, Ordering::Relaxed);
-        Some(Receipt { bytes, in_transit: Arc::clone(&self.in_transit) })
+        (bytes >= RECEIPT_BYTES_MIN).then(|| Receipt::new(bytes, &self.in_transit))
     }
 }
 

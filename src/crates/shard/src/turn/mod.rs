@@ -1,6 +1,7 @@
 //! A turn of the runner, as its replicas see it: the context that they get, and the work that they leave.
 
 pub(crate) mod end;
+pub(crate) mod receipt;
 
 use std::sync::Arc;
 
@@ -15,9 +16,9 @@ use crate::route::export::Export;
 use crate::route::parcel::{CallId, Parcel};
 use crate::route::wait::{Origin, WaitKind, WaitMessage, Wake};
 use crate::runner_config::Config;
-use crate::service::pace::Receipt;
 use crate::storage::StorageWork;
 use crate::turn::end::RunEnd;
+use crate::turn::receipt::Receipt;
 
 /// The work that a replica leaves to its runner.
 #[derive(Default)]

@@ -57,8 +57,8 @@ impl Policy {
         Self { mode: if own.is_operator(ROOT) { self.mode } else { Mode::Off }, ..own }
     }
 
-    /// Like [`Self::restorable_accounts`], for a copy that may become a cluster. Access control stays on. That
-    /// needs a `root`, which gets no password, because a tenant must not see the hash of an operator.
+    /// Like [`Self::restorable_accounts`], for a copy that may become a cluster. Access control stays on.
+    /// That needs a `root`, which gets no password, because a tenant must not see the hash of an operator.
     #[must_use]
     pub fn protected_accounts(&self, keyspace: Option<u64>) -> Self {
         let mut own = self.restorable_accounts(keyspace);
