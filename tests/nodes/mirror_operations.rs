@@ -185,6 +185,8 @@ fn a_backup_fences_its_mirrors_and_names_the_loading_ones() {
     let output = site.restore("--from saved");
     assert_has(&output, &["2 further keyspaces: 4 keys"]);
     assert_restored(&site, &output);
+    site.kvctl("keyspace restore old saved --replace --yes", 2, "the source was fenced");
+    site.run("keyspace restore old saved --replace --yes --promote; --keyspace old put c again");
 }
 
 #[test]

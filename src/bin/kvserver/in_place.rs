@@ -5,7 +5,7 @@ use std::path::Path;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{Changes, SourceDirectories};
-use distribkv::host::restore::guards::ClientAddresses;
+use distribkv::host::restore::guards::{ClientAddresses, UNRECORDED, unprotected};
 use distribkv::host::start::directory::{Content, Convertible, Directory};
 use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
@@ -27,8 +27,10 @@ pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
     let dir = replacement::begin(store).map_err(failed)?;
     settings.node.data_dir = Some(dir.clone());
     let restored = match content {
-        Content::Etcd(_, Some(Convertible::Snapshot)) => convert(store, &settings, name, HashCheck::Required),
-        Content::Etcd(..) => convert(store, &settings, name, HashCheck::OfEntries),
+        Content::Etcd(_, Some(Convertible::Snapshot)) => {
+            convert(store, &settings, name, HashCheck::Required, setup)
+        }
+        Content::Etcd(..) => convert(store, &settings, name, HashCheck::OfEntries, setup),
         _ => force(store, &settings, name, ClientAddresses::of(setup)),
     };
     if restored.is_err() {
@@ -69,11 +71,20 @@ pub fn check_shards(setup: &Setup) -> Result<(), Exit> {
     })
 }
 
-fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> Result<(), Exit> {
+fn convert(
+    store: &Path,
+    settings: &Settings,
+    name: &str,
+    check: HashCheck,
+    setup: &Setup,
+) -> Result<(), Exit> {
     let path = store.join("snap/db");
     let from = format!("etcd database {}", path.display());
     tracing::info!(members = settings.cluster.peers.join(","), "converting the restored {from}");
     let snapshot = read_etcd(&path, check)?;
+    if snapshot.contents.may_have_lost_protection() && !setup.has_root_password {
+        return Err(Exit::Usage(format!("{from}: {}", unprotected(UNRECORDED))));
+    }
     let history = History::of_member(data_dir_of(store), name, snapshot.contents.revision.0);
     let attempt = history.attempt_of_conversion(settings, &snapshot.contents);
     restore::store_image(

@@ -11,7 +11,7 @@ use std::path::Path;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{Changes, SourceDirectories, SurvivorReport, restore_survivor};
-use distribkv::host::restore::guards::{ClientAddresses, unprotected};
+use distribkv::host::restore::guards::{ClientAddresses, UNRECORDED, unprotected};
 use distribkv::host::restore::progress::WorkCounter;
 use distribkv::host::restore::report::{DirectoryReport, ShardReport};
 use distribkv::host::restore::{Plan, RestoreError};
@@ -124,9 +124,7 @@ fn from_source(
     };
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
     if !args.allow_public && matches!(&image, Image::Snapshot(it) if it.contents.may_have_lost_protection()) {
-        let source =
-            unprotected("it has users, but does not record whether their cluster had access control");
-        return Err(Exit::Restore { from, dir, source });
+        return Err(Exit::Restore { from, dir, source: unprotected(UNRECORDED) });
     }
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);

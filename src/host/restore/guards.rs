@@ -17,6 +17,9 @@ use super::replay::NewShard;
 use super::survivor_catalog::Survivors;
 use crate::host::start::setup::Setup;
 
+/// A reason for [`unprotected`].
+pub const UNRECORDED: &str = "it has users, but does not record whether their cluster had access control";
+
 /// The error for a source whose access control may be lost, for this reason.
 #[must_use]
 pub fn unprotected(reason: &str) -> RestoreError {

@@ -21,7 +21,7 @@ pub async fn pause(
     is_complete: bool,
 ) -> Result<(), End> {
     let is_archived = timelines_in(&archiver.store, &source.name).await?.contains(&mirrored.timeline);
-    if is_archived && mirrored.is_fenced {
+    if is_archived {
         FenceMark::of(&archiver.store, &source.name, mirrored.timeline).set(true).await?;
     }
     // The archive has none of the keys that a mirror loads.

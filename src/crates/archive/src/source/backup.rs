@@ -43,7 +43,8 @@ pub fn mirror_warning(name: &str, stage: Stage) -> Option<String> {
         Stage::Serving => return None,
         Stage::Loading => "is left out, because it was a mirror whose load was not finished",
         _ => {
-            "is fenced, because the other side of its mirror may serve; `kvctl mirror promote --force` opens it"
+            "is fenced, because the other side of its mirror may serve; `kvctl mirror promote --force` \
+             opens it"
         }
     };
     Some(format!("keyspace {name} {effect}"))
@@ -200,9 +201,11 @@ impl Backup {
         let keyspace = self.keyspaces.named(name);
         let revision = part.revision.max(keyspace.map(Keyspace::highest_start).unwrap_or_default());
         let mut open = self.open(from, part.shard).map_err(failed)?;
+        let is_fenced = open.mirror_stage() != Stage::Serving;
         let (leases, keys) = open.scan().map_err(failed)?;
         let packed = Packed::append(&spool, keys.map(|kv| kv.map_err(failed)), on_progress)?;
         let mut contents = Contents::without_keys(revision, leases);
+        contents.is_fenced = is_fenced;
         packed.add_to(&mut contents, &spool).map_err(ArchiveError::Spool)?;
         if contents.key_count() != part.keys {
             return Err(failed(BackupFault::WrongTable(part.shard)));

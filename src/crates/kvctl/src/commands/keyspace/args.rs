@@ -97,6 +97,9 @@ pub struct RestoreArgs {
     /// Restores although the source had access control and this cluster has none
     #[arg(long, conflicts_with = "cancel")]
     pub allow_public: bool,
+    /// Restores a fenced source or a mirror under its own name, as a keyspace that takes writes
+    #[arg(long, conflicts_with = "cancel")]
+    pub promote: bool,
     /// Leaves out a user of the snapshot, such as one with the name of an operator. It may be repeated
     #[arg(long, value_name = "USER")]
     pub without_user: Vec<String>,

@@ -9,14 +9,12 @@
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Options, Source, SourceError, Wanted};
-use distribkv_archive::stage::Mirrored;
 use distribkv_base::size::Size;
-use distribkv_client::wire::v1::KeyspaceInfo;
 use distribkv_client::wire::v1::change_keyspace_request::{BeginRestore, Change, FinishRestore};
+use distribkv_client::wire::v1::{KeyspaceInfo, ListKeyspacesRequest};
 use distribkv_state::auth::{Policy, ROOT};
 use distribkv_state::etcd_snapshot::Contents;
 use serde_json::json;
@@ -36,16 +34,17 @@ use crate::shared::failure::Failure;
 use crate::shared::print::{note, start_progress};
 use crate::shared::signals::Signals;
 
-/// How long a forced restore asks for the stage of the keyspace, which needs its leader.
-const FORCED_WAIT_MAX: Duration = Duration::from_secs(1);
 const SWITCHING: &str = "switching";
 const EXISTS: &str = "exists already; --replace replaces its keys";
 const UNFINISHED: &str = "has an unfinished restore; --cancel drops it, and --replace takes its place";
 const ACCOUNTS_TOO_LARGE: &str = "the snapshot's users and roles exceed 64 kB, or a bcrypt cost of 14. To \
     restore only its keys, create the keyspace, and pass --replace";
 
-const UNPROTECTED: &str = "the source may have had access control, and this cluster has none, so every client \
-    could read and change the keys. Run `kvctl auth enable` first. --allow-public restores anyway. Nothing \
+const UNPROTECTED: &str = "the source may have had access control, and this cluster has none, so every \
+    client could read and change the keys. Run `kvctl auth enable` first. --allow-public restores anyway. \
+    Nothing was changed";
+const FENCED: &str = "the source was fenced or a mirror, and would take writes after a restore, while the \
+    other side of its mirror may serve too. If no other cluster serves these keys, pass --promote. Nothing \
     was changed";
 
 pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Result<(), Failure> {
@@ -60,9 +59,6 @@ pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Resu
         && let Some(names) = Names::read(&context.clerk).await
     {
         names.check(&contents.policy)?;
-    }
-    if args.replace && old.as_ref().is_some_and(|it| it.group != 0) {
-        refuse_mirrored(context, args).await?;
     }
     match &old {
         Some(old) if !args.replace => {
@@ -120,17 +116,19 @@ pub async fn restore(context: &Context, args: &RestoreArgs, path: &Path) -> Resu
     }
 }
 
-/// A replacement would take writes beside the other side of the mirror.
-async fn refuse_mirrored(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
-    let name = &args.target.name;
-    let clerk =
-        context.clerk_of(name)?.with_timeout(if args.force { FORCED_WAIT_MAX } else { context.timeout });
-    let Some(mirrored) = Mirrored::read(&clerk.mirror_calls()).await else { return Ok(()) };
+/// A replacement would take writes beside the other side of the mirror. A node knows that without a leader.
+async fn refuse_mirrored(context: &Context, name: &str) -> Result<(), Failure> {
+    let request = ListKeyspacesRequest { name: name.into(), linearizable: true, replicas: true };
+    let listed = context.clerk.keyspaces().list(request).await.map_err(explain_call)?;
+    let state = match listed.keyspaces.first().map(|keyspace| keyspace.state.as_str()) {
+        Some("fenced") => "fenced",
+        Some("mirror") => "a mirror",
+        _ => return Ok(()),
+    };
     Err(Failure::usage(format!(
-        "keyspace {name} is {}, and would take writes after a restore, while the other side of the mirror \
-         may serve too. Delete it first, or run `kvctl --keyspace {name} mirror promote --force`. Nothing was \
-         changed",
-        if mirrored.is_fenced { "fenced" } else { "a mirror" }
+        "keyspace {name} is {state}, and would take writes after a restore, while the other side of the \
+         mirror may serve too. Delete it first, or run `kvctl --keyspace {name} mirror promote --force`. \
+         Nothing was changed"
     )))
 }
 
@@ -151,6 +149,9 @@ async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Resu
     let name = &args.target.name;
     let keeps_users =
         args.replace && matches!(catalog::find(context, name).await, Ok(Some(old)) if old.group != 0);
+    if keeps_users {
+        refuse_mirrored(context, name).await?;
+    }
     let is_protected =
         context.clerk.keyspace().has_access_control().await.map_err(explain_call)? == Some(true);
     let needs_public_source = !is_protected && !args.allow_public;
@@ -162,6 +163,10 @@ async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Resu
     let contents = &mut snapshot.contents;
     if needs_public_source && (contents.policy.is_enabled() || contents.may_have_lost_protection()) {
         return Err(Failure::usage(UNPROTECTED));
+    }
+    // The clients of the source know only its name, so they do not reach a copy with another one.
+    if contents.is_fenced && !args.promote && origin.as_ref().is_none_or(|origin| origin == name) {
+        return Err(Failure::usage(FENCED));
     }
     let is_copy = takes_users && is_protected && origin.as_ref() != Some(name);
     choose_users(&mut contents.policy, args, is_copy);
