@@ -58,8 +58,8 @@ rootPasswordSecretName: ""
 
 # See tls.md.
 tls:
-  # Whether the chart creates the certificates. Unless it is set, the chart does so in a new release without
-  # secretName or insecure, and keeps doing so.
+  # Whether the chart creates the certificates, unless secretName is set. By default it does so in a new release
+  # without insecure, and keeps doing so. `helm template` has no default.
   generate: null
   # User names, such as [shop]. Each gets a client certificate in the Secret FULLNAME-client-USER.
   clients: []

@@ -92,15 +92,7 @@ spec:
               distribkv-2=https://distribkv-2.distribkv.$(POD_NAMESPACE).svc:2380"
             - --initial-cluster-state=new
             - --initial-cluster-token=distribkv
-            - --cert-file=/etc/distribkv/node.crt
-            - --key-file=/etc/distribkv/node.key
-            - --trusted-ca-file=/etc/distribkv/ca.crt
-            - --client-cert-auth
-            - --peer-cert-file=/etc/distribkv/node.crt
-            - --peer-key-file=/etc/distribkv/node.key
-            - --peer-trusted-ca-file=/etc/distribkv/ca.crt
-            # All members share one certificate, so it is valid for the first pod. Those of clients are not.
-            - --peer-cert-allowed-hostname=distribkv-0.distribkv.$(POD_NAMESPACE).svc
+            - --certs-dir=/etc/distribkv
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -16,7 +16,9 @@ from s3 import new_key
 from support import ETCD, single
 
 IMAGE = "--set=image.repository=registry.example/distribkv"
-TEMPLATE = [HELM, "template", "distribkv", CHART, f"--namespace={NAMESPACE}", IMAGE]
+GENERATE = "--set=tls.generate=true"
+TEMPLATE = [HELM, "template", "distribkv", CHART, f"--namespace={NAMESPACE}", IMAGE, GENERATE]
+OPEN = "insecure=true,tls.generate=false"
 TLS = "tls.secretName=distribkv-tls"
 OPERATORS = f"{TLS},tls.certManager.issuerRef.name=ca,serviceMonitor.enabled=true"
 MEMBER_NAMES = ["*.distribkv-members.store.svc", "distribkv.store.svc"]
@@ -35,9 +37,9 @@ VARIANTS = [
     "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
     "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null",
     "minReadySeconds=0,readinessProbe.initialDelaySeconds=35",
-    "replicas=16,initialClusterState=existing,tls.generate=true",
-    "insecure=true",
-    "insecure=true,tls.generate=true,tls.optional=true",
+    "replicas=16,initialClusterState=existing",
+    OPEN,
+    "insecure=true,tls.optional=true",
     f"{KEYSPACES},{ARCHIVE},tls.clients={{shop,no}}",
     f"{ZONES},zoneLabel=rack,nodeSelector.disk=ssd,tolerations[0].operator=Exists",
     f"{ZONES},fullnameOverride={'n' * 52},replicas=16,{RESTORE},restore.replicas=5",
@@ -174,7 +176,7 @@ def has_ring(pod):
 
 def test_lint():
     for values in [*VARIANTS, OPERATORS]:
-        run(HELM, "lint", "--strict", CHART, IMAGE, f"--set={values}")
+        run(HELM, "lint", "--strict", CHART, IMAGE, GENERATE, f"--set={values}")
 
 
 @pytest.mark.parametrize(
@@ -197,12 +199,11 @@ def test_lint():
         ("keyspaces.a.port=2479,keyspaces.b.port=2479", "in use for the keyspace a"),
         ("keyspaces.a.quota=much", "quota"),
         ("keyspaces.a.retention=1h,keyspaces.a.revisions=5", "either retention or revisions"),
-        ("insecure=true,keyspaceDomain=ks.example", "needs certificates"),
-        ("tls.generate=false", "set insecure=true to leave it open"),
-        ("initialClusterState=existing", "needs tls.generate=true"),
-        (f"{TLS},tls.generate=true", "either tls.generate or tls.secretName"),
+        (f"{OPEN},keyspaceDomain=ks.example", "needs certificates"),
+        ("tls.generate=false", "Choose: set insecure=true"),
+        ("tls.generate=null", "always needs this choice"),
         ("tls.optional=true", "tls.optional needs insecure=true"),
-        ("tls.optional=true,insecure=true", "and tls.generate=true"),
+        (f"{OPEN},tls.optional=true", "and tls.generate=true"),
         (f"{TLS},tls.clients={{shop}}", "tls.clients needs"),
         ("tls.clients={Shop}", "/tls/clients/0"),
         ("tls.clientCertAuth=false", "set rootPasswordSecretName, or insecure=true"),

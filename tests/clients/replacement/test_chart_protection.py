@@ -199,7 +199,7 @@ def test_a_second_template_replaces_no_certificate(objects: StatefulSet, directo
     path.write_text(run(*TEMPLATE))
     run(*apply)
     first = secrets(objects)
-    path.write_text(yaml.safe_dump_all(render("initialClusterState=existing,tls.generate=true")))
+    path.write_text(yaml.safe_dump_all(render("initialClusterState=existing")))
     assert "immutable" in attempt(*apply).stderr
     assert secrets(objects) == first
 

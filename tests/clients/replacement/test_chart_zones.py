@@ -8,11 +8,11 @@ from kubernetes import ControllerManager
 from processes import Process, attempt, run, wait_for
 from release import CHART
 from support import CONDA_BIN
-from test_chart import IMAGE, RESTORE, TEMPLATE, ZONES, api, of_kind, pod_of, render  # noqa: F401
+from test_chart import GENERATE, IMAGE, RESTORE, TEMPLATE, ZONES, api, of_kind, pod_of, render  # noqa: F401
 from test_rollouts import StatefulSet
 
 PODS_MAX = 16
-LARGEST = f"{ZONES},replicas={PODS_MAX},initialClusterState=existing,tls.generate=true"
+LARGEST = f"{ZONES},replicas={PODS_MAX},initialClusterState=existing"
 EXPECTED = {f"distribkv-{index}": "abc"[index % 3] for index in range(PODS_MAX)}
 # Without the controller of nodes, no pod is evicted from a node that lacks a kubelet.
 CONTROLLERS = "statefulset,deployment,replicaset,persistentvolume-binder"
@@ -60,7 +60,7 @@ def wait_for_zones(pods, expected):
 
 
 def test_each_pod_runs_only_in_its_zone(pods):
-    run(*pods.helm("install", "distribkv", CHART, IMAGE, f"--set={LARGEST}"))
+    run(*pods.helm("install", "distribkv", CHART, IMAGE, GENERATE, f"--set={LARGEST}"))
     wait_for_zones(pods, EXPECTED)
 
     pods.kubectl("cordon", "--selector=topology.kubernetes.io/zone=b")

@@ -8,7 +8,9 @@ All are absent in plain text. After --reuse-values, a release of an earlier char
 {{- $found := include "distribkv.found" . | fromJson -}}
 {{- $isGenerated := $tls.generate -}}
 {{- if kindIs "invalid" $isGenerated -}}
-{{- $isNew := and (eq (include "distribkv.clusterState" .) "new") (not (or .Release.IsUpgrade $found.hasPods $found.hasClaims)) -}}
+{{- /* Without lookups, an open release that serves looks like a new one. */ -}}
+{{- $isUnused := and $found.canLookUp (not (or .Release.IsUpgrade $found.hasPods $found.hasClaims)) -}}
+{{- $isNew := and $isUnused (eq (include "distribkv.clusterState" .) "new") -}}
 {{- $isInUse := and $found.hasPods $found.hasGenerated -}}
 {{- $isGenerated = or $isInUse (and (not .Values.insecure) (or $isNew $found.hasGenerated)) -}}
 {{- end -}}
@@ -60,13 +62,11 @@ All are absent in plain text. After --reuse-values, a release of an earlier char
 {{- $hasPassword := list .Values.extraArgs .Values.extraEnv | toJson | regexMatch "root-password-file|ETCD_ROOT_PASSWORD" -}}
 {{- if and (or $values.peerSecretName $values.certManager.issuerRef) (not $values.secretName) -}}
 {{- fail "tls.peerSecretName and tls.certManager.issuerRef need tls.secretName" -}}
-{{- else if and $values.generate $values.secretName -}}
-{{- fail "set either tls.generate or tls.secretName" -}}
 {{- else if not (or $tls.server .Values.insecure) -}}
 {{- fail (print
-  "this release has no certificates, so any pod can read and change its data. Choose: set insecure=true to leave it open, "
-  "or protect it with tls.generate=true or tls.secretName. While it serves, follow the chart's protect.md. "
-  "With `helm template`, a release that has generated certificates needs tls.generate=true") -}}
+  "found no certificates of this release. Choose: set insecure=true to let any pod read and change its data, "
+  "or protect it with tls.generate=true or tls.secretName. If it serves without certificates, follow the chart's protect.md. "
+  "`helm template` cannot look up a release, so it always needs this choice") -}}
 {{- else if and $values.optional (not (and $tls.server .Values.insecure)) -}}
 {{- fail "tls.optional needs insecure=true, and tls.generate=true or tls.secretName" -}}
 {{- else if and $values.clients (not (or $tls.isGenerated $values.certManager.issuerRef)) -}}
