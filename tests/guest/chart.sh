@@ -329,7 +329,7 @@ case_protected() {
   create_secret
   install_earlier_release tls.secretName=distribkv-tls
   write_keys
-  kvctl user add root --no-password
+  kube exec --stdin distribkv-0 -- kvctl user add root <<<secret
   kvctl user add distribkv --no-password
   kvctl user grant-role distribkv root
   kvctl auth enable
