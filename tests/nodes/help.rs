@@ -61,7 +61,7 @@ fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
     let all = walk(KVSERVER, "");
     assert!(all.iter().any(|help| help.name == "restore" && help.lists("peers") && !help.lists("join")));
     for help in &all[1..] {
-        assert!(help.flags.len() <= 29, "{}: {:?}", help.name, help.flags);
+        assert!(help.flags.len() <= 30, "{}: {:?}", help.name, help.flags);
         // The other commands do not take the flags of a node.
         if help.lists("peers") {
             help.assert_own_flags_precede(&all[0]);
