@@ -61,23 +61,34 @@ async fn serve(socket: TcpStream, tls: NodeTls, tell: Sender<()>) {
         socket.encrypt(session);
     }
     let Ok(mut connection) = h2::server::handshake(socket).await else { return };
-    let mut unanswered = Vec::new();
-    while let Some(Ok((request, mut respond))) = connection.accept().await {
-        let is_read = request.uri().path() == "/etcdserverpb.KV/Range";
-        if is_read && !request.headers().contains_key("grpc-timeout") {
-            unanswered.push(respond);
-            let _ = tell.send(());
-            continue;
-        }
-        let message: &'static [u8] = if is_read { &[0; 5] } else { &[0, 0, 0, 0, 2, 8, 1] };
-        let response = Response::builder().header("content-type", "application/grpc").body(());
-        let Ok(mut out) = respond.send_response(response.expect("a response"), false) else { return };
-        let trailers = HeaderMap::from_iter(
-            [("grpc-status", "0")]
-                .map(|(name, value)| (http::HeaderName::from_static(name), HeaderValue::from_static(value))),
-        );
-        let _ = out.send_data(Bytes::from_static(message), false).and_then(|()| out.send_trailers(trailers));
+    while let Some(Ok((request, respond))) = connection.accept().await {
+        tokio::spawn(answer(request, respond, tell.clone()));
     }
+}
+
+async fn answer(
+    mut request: http::Request<h2::RecvStream>,
+    mut respond: h2::server::SendResponse<Bytes>,
+    tell: Sender<()>,
+) {
+    /// The last field of the reads that look for the keys of other programs.
+    const KEYS_ONLY: &[u8] = &[8 << 3, 1];
+    let is_read = request.uri().path() == "/etcdserverpb.KV/Range";
+    if is_read && !request.headers().contains_key("grpc-timeout") {
+        let Some(Ok(message)) = request.body_mut().data().await else { return };
+        if !message.ends_with(KEYS_ONLY) {
+            let _ = tell.send(());
+            return std::future::pending().await;
+        }
+    }
+    let message: &'static [u8] = if is_read { &[0; 5] } else { &[0, 0, 0, 0, 2, 8, 1] };
+    let response = Response::builder().header("content-type", "application/grpc").body(());
+    let Ok(mut out) = respond.send_response(response.expect("a response"), false) else { return };
+    let trailers = HeaderMap::from_iter(
+        [("grpc-status", "0")]
+            .map(|(name, value)| (http::HeaderName::from_static(name), HeaderValue::from_static(value))),
+    );
+    let _ = out.send_data(Bytes::from_static(message), false).and_then(|()| out.send_trailers(trailers));
 }
 
 #[test]
