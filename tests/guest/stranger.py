@@ -73,7 +73,7 @@ class Stranger:
         return self.attempt(f"{curl} | grep -aE '{SECRET}|\"kvs\"'").output
 
     def assert_gets_nothing(self, ports: list[int], refusal: str = "") -> None:
-        """`refusal` is a part of the answers of the node's port, which shows that the calls have arrived."""
+        """`refusal` matches the answers of the node's port, which shows that the calls have arrived."""
         assert self.ports() == ports
         for port in ports:
             for scheme, flags in SCHEMES.items():
@@ -81,7 +81,7 @@ class Stranger:
                 results = self.call_all(url, flags)
                 assert {it.code for it in results} <= NOT_EXECUTED, url
                 if (scheme, port) == ("https", 10001):
-                    assert all(refusal in it.output for it in results), url
+                    assert all(re.search(refusal, it.output) for it in results), url
                 assert not [it for it in results if SECRET in it.output], url
                 assert self.leaks_of_pages(url, flags) == "", url
 

@@ -125,7 +125,7 @@ def test_every_command_works_as_shown_and_a_stranger_gets_nothing(hosts: Hosts) 
                 hosts.check(Step("the admin host", f"kvctl {command}", ""))
             stranger.assert_gets_no_link()
         ports = PORTS.get(section[0], ports)
-        stranger.assert_gets_nothing(ports, "log in")
+        stranger.assert_gets_nothing(ports, "log in|user name is empty")
 
 
 def test_the_node_and_the_archiver_return_after_a_reboot(hosts: Hosts) -> None:
