@@ -300,7 +300,8 @@ async fn a_client_that_gives_up_does_not_wait_for_the_workers() {
     client.write_tls(&mut hello).expect("a hello");
     // No thread takes jobs from this queue.
     let (jobs, _queue) = std::sync::mpsc::channel();
-    let mut node = pki.node();
+    let mut node =
+        NodeTls::load(NodeOptions { peers: Files::default(), ..pki.options() }).expect("valid files");
     Arc::get_mut(node.clients.as_mut().expect("TLS is on")).expect("one owner").workers = Workers::Pool(jobs);
     let turns = std::cell::RefCell::new(Vec::new());
     let mut io = tokio::io::join(&hello[..], Vec::new());
