@@ -502,13 +502,14 @@ async fn an_audit_fails_on_wrong_answers() {
     }
 }
 
-/// Each run must fail, and one must name this kind. A lost write that is overwritten before any read shows
-/// only as two writes of one revision, and a slow run has few lost writes.
+/// One run must fail and name this kind. A lost write that is overwritten before any read shows only as two
+/// writes of one revision. A slow run has few faults, and none of them may change an answer.
 async fn assert_audit_finds(fault: Fault, line: &str, kind: &str) {
     for _ in 0..10 {
         let audit = audited(&TestServer::faulty(fault).await, line).await;
-        assert_eq!(audit["passed"], false, "{line}: {audit}");
-        if audit["violations"].as_array().expect("a list").iter().any(|one| one["kind"] == kind) {
+        let violations = audit["violations"].as_array().expect("a list");
+        assert_eq!(audit["passed"], violations.is_empty(), "{line}: {audit}");
+        if violations.iter().any(|one| one["kind"] == kind) {
             return;
         }
     }
