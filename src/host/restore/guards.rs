@@ -1,14 +1,13 @@
 //! Refuses a restore that would expose protected keys, or take the clients of a running cluster.
 
-use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use distribkv_cluster::config::Settings;
 use distribkv_cluster::members::Keyspaces;
 use distribkv_cluster::place::system_group;
+use distribkv_edge::connection::accept::{BindError, bind};
 use distribkv_edge::scope::port::Role;
 use distribkv_env::Env;
-use distribkv_env::os::net::{BoundSocket, Sharing};
 use distribkv_state::auth::{Head, POLICY_KEY};
 
 use super::error::RestoreError;
@@ -88,11 +87,10 @@ impl ClientAddresses {
     }
 
     fn taken(&self, port: u16) -> Option<SocketAddr> {
-        let mut addresses = self.addresses.iter().map(|listener| SocketAddr::new(listener.ip(), port));
-        // The socket does not listen, so it takes no connection.
-        addresses.find(|it| {
-            BoundSocket::bind(*it, Sharing::FirstAlone)
-                .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+        // This waits for the listener of a killed process, which outlives it by some milliseconds.
+        self.addresses.iter().find_map(|listener| match bind(&listener.ip().to_string(), port, 1) {
+            Err(BindError::InUse(address)) => Some(address),
+            _ => None,
         })
     }
 }

@@ -1,10 +1,10 @@
 //! Backups, restores, recovery and inspection of a cluster with created keyspaces.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use distribkv::wire::{etcdserverpb as pb, v1};
+use distribkv_edge::connection::accept;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -361,17 +361,18 @@ async fn a_restore_takes_only_free_ports_or_leaves_them_out() {
         At(cluster, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
     };
     let port = settings_in(&cluster).await.port();
+    let occupy = || accept::bind("127.0.0.1", port as u16, 1).expect("its node has stopped");
     let sources = [back_up(&cluster, &[]).await, cluster.node(1).data_dir.clone()];
     for source in &sources {
         refound(&mut cluster, 1);
-        let original = TcpListener::bind(format!("127.0.0.1:{port}")).expect("its node has stopped");
+        let original = occupy();
         let refused = restore(&cluster, 1, source, "--attempt 1").await;
         refused.assert_error(2, &["keyspace blue, is in use", "--without-ports", "Nothing was restored"]);
         assert!(!cluster.node(1).data_dir.exists());
         drop(original);
         let with_ports = restore(&cluster, 1, source, "--attempt 1").await;
         with_ports.assert_prints(&[]);
-        let original = TcpListener::bind(format!("127.0.0.1:{port}")).expect("no node runs");
+        let original = occupy();
         cluster.start(1);
         cluster.exit_of(1).await.assert_error(2, &["keyspace blue, is in use"]);
         drop(original);
