@@ -5,7 +5,7 @@
 //!   those of the reads and writes that do not end in time.
 //! - No two requests have the same number, so a late cancellation hits no other request.
 //! - Only polls are cancelled. The owner of a failed poll starts another one.
-//! - A transfer is submitted again only after a [`transient`] error, and only after its completion. No
+//! - A transfer is submitted again only after a `transient` error, and only after its completion. No
 //!   requests are linked, so `ECANCELED` never stands for the failure of another one.
 
 use std::collections::btree_map::Entry;
