@@ -16,6 +16,8 @@ use crate::protocol::members::Members;
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Interval between two logins, so that a run can outlast a token.
 const RENEW_EVERY: Duration = Duration::from_secs(240);
+/// The same while access control is off, so that a run can outlast `auth enable`.
+const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// The latest token. `None`: there is no user, or access control is off.
 pub type Tokens = watch::Receiver<Option<Arc<str>>>;
@@ -82,7 +84,8 @@ impl Login {
     /// Renews the token at the current addresses, until the future is dropped.
     pub async fn renew(&self, addresses: impl Fn() -> Vec<String>, security: &Security) {
         loop {
-            tokio::time::sleep(RENEW_EVERY).await;
+            let lacks_token = self.credentials.is_some() && self.token.borrow().is_none();
+            tokio::time::sleep(if lacks_token { RETRY_EVERY } else { RENEW_EVERY }).await;
             self.log_in(&addresses(), security).await.unwrap_or_else(output::log);
         }
     }

@@ -237,8 +237,9 @@ async fn upgrade(before: &str, rounds: &[&str], is_open_afterwards: bool) {
             assert_exit(&cluster.kvctl(line).await, 0, "");
         }
     }
-    let flags =
-        format!("--workload mixed:50 --keys 8 --rate 200 --user root:root-secret{}", ca.unwrap_or_default());
+    // A Clerk logs in when access control is turned on.
+    let workload = "--target clerk --workload mixed:50 --keys 8 --rate 200";
+    let flags = format!("{workload} --user root:root-secret{}", ca.unwrap_or_default());
     let load = AuditedLoad::start(&cluster.addresses(), flags.split(' ')).await;
     let unchanged = dry_run(&pki, &cluster, 1, before).await;
     assert_eq!(unchanged.code, Some(if rounds == [before] { 0 } else { 2 }), "{}", unchanged.output);
