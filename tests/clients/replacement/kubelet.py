@@ -114,7 +114,9 @@ class Kubelet:
             source = self.objects.get(("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]))
         if not source or "deletionTimestamp" in source["metadata"]:
             return None
-        path = self.directory / str(source["metadata"]["uid"])
+        # The volume of a Secret follows its name, also if the Secret is created again.
+        own = f"{pod.uid}-{volume['name']}"
+        path = self.directory / (own if "secret" in volume else str(source["metadata"]["uid"]))
         path.mkdir(exist_ok=True)
         os.chown(path, 0, pod.spec["securityContext"]["fsGroup"])
         path.chmod(0o2775)
