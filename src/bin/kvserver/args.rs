@@ -44,7 +44,7 @@ pub struct Cli {
     /// Print each setting with its source and what the start would do, and exit with the code of a refusal.
     ///
     /// It checks the settings, the TLS files and the data directory, and may ask other nodes for their
-    /// members. It binds no port and changes nothing, so the node may run meanwhile.
+    /// members. It keeps no port and changes nothing, so the node may run meanwhile.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -192,8 +192,8 @@ pub struct RestoreArgs {
     pub without_ports: bool,
     /// Restore a source whose access control may be lost; the same on all nodes.
     ///
-    /// That is a survivor with a damaged system group, or a tenant with users that a version up to 0.7.0 has
-    /// saved. A source that has access control keeps it.
+    /// That is a survivor with a damaged system group, an archive that lacks a change of the users, or a
+    /// tenant with users that a version up to 0.7.0 has saved. A source that has access control keeps it.
     #[arg(long)]
     pub allow_public: bool,
     /// With --from: move the native keys into the number of shards that --shards has; the same on all nodes.

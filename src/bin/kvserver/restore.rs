@@ -18,7 +18,7 @@ use distribkv::host::restore::{Plan, RestoreError};
 use distribkv::host::start::directory::{Directory, LOCK_FILE, Lock, refuse_etcd, refuse_two_stores};
 use distribkv::host::start::setup::Origin;
 use distribkv_archive::source::spool::SPOOL_FILE;
-use distribkv_archive::source::{Image, Source};
+use distribkv_archive::source::{Chosen, Image, MISSING_RECORD, Source};
 use distribkv_base::ids::ClusterId;
 use distribkv_cluster::config::Settings;
 use distribkv_cluster::members::placement::FirstRows;
@@ -123,8 +123,10 @@ fn from_source(
         _ => ("archive", History::default()),
     };
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
-    if !args.allow_public && matches!(&image, Image::Snapshot(it) if it.contents.may_have_lost_protection()) {
-        return Err(Exit::Restore { from, dir, source: unprotected(UNRECORDED) });
+    if !args.allow_public
+        && let Some(reason) = lost_protection(&image, chosen.as_ref())
+    {
+        return Err(Exit::Restore { from, dir, source: unprotected(reason) });
     }
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
@@ -166,6 +168,14 @@ fn from_source(
         None => history.finish(settings, attempt, args.attempt.is_some(), output::stderr()),
     }
     Ok(())
+}
+
+/// Why the source may have had access control, which the restored cluster would lack.
+fn lost_protection(image: &Image, chosen: Option<&Chosen>) -> Option<&'static str> {
+    match image {
+        Image::Snapshot(snapshot) if snapshot.contents.may_have_lost_protection() => Some(UNRECORDED),
+        _ => chosen?.may_have_lost_protection.then_some(MISSING_RECORD),
+    }
 }
 
 fn warn(event: &'static str, text: &dyn Display) {

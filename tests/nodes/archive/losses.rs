@@ -273,7 +273,11 @@ fn the_loss_of_the_first_record_or_of_two_in_a_row_is_noticed() {
     for path in [second, third] {
         fs::remove_file(path).expect("it exists");
     }
-    assert_exit(source.restore_node(&flags), 0, "warning: the archive has lost the users and settings");
+    assert_exit(source.restore_node(&flags), 2, "may have turned on access control");
+    let public = source.restore_node(&format!("{flags} --allow-public"));
+    assert_exit(public, 0, "warning: the archive has lost the users and settings");
+    source.restore(&format!("--to-time {}", name.time), 2, "may have turned on access control");
+    source.restore(&format!("--to-time {} --allow-public", name.time), 0, "");
 }
 
 #[test]

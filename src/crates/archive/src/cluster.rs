@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
-use distribkv_state::auth::{Policy, ROOT};
+use distribkv_state::auth::ROOT;
 
 use crate::cluster_objects::{ClusterObjects, RecordName};
 use crate::error::{ArchiveError, NoPoint};
@@ -67,10 +67,20 @@ pub struct ClusterPoint {
     pub log: Option<LogPoint>,
     /// Whether the same command may select other objects on another host, because the archive still changes.
     pub is_unstable: bool,
+    /// Whether access control may have been turned on in a change that the archive lacks.
+    pub may_hide_protection: bool,
     pub time: Time,
     pub warnings: Vec<String>,
     /// Further warnings, which the flags of a restore can avoid. They are no faults of the archive.
     pub advice: Vec<String>,
+}
+
+/// The users and roles of one keyspace at a point.
+pub struct Accounts {
+    /// `None`: only its snapshot has them.
+    pub record: Option<Record>,
+    /// See [`ClusterPoint::may_hide_protection`].
+    pub may_hide_protection: bool,
 }
 
 struct Search<'a> {
@@ -102,6 +112,7 @@ impl ClusterPoint {
             native: None,
             log: None,
             is_unstable: false,
+            may_hide_protection: false,
             time: time.unwrap_or(history.dated.newest().time),
             warnings: etcd.warning.iter().cloned().collect(),
             advice: Vec::new(),
@@ -113,7 +124,8 @@ impl ClusterPoint {
             }
             point.complete(&Search { store, markers, time }, history, omissions).await?;
         } else {
-            point.accounts = record_of(store, &point.etcd, pin).await?;
+            let Accounts { record, may_hide_protection } = Accounts::at(store, &point.etcd, pin).await?;
+            (point.accounts, point.may_hide_protection) = (record, may_hide_protection);
             point.warnings.push(format!("keyspace {keyspace} becomes etcd"));
         }
         if let (None, Some(name)) = (&point.native, &omissions.native_backup) {
@@ -157,11 +169,18 @@ impl ClusterPoint {
     ) -> Result<(), ArchiveError> {
         let (store, time) = (search.store, search.time.unwrap_or(END));
         let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
-        self.warnings.extend(search.uncertain_record(&objects, history, self.etcd.revision));
+        let lost = search.lost_record(&objects, history, self.etcd.revision);
+        if let Some(lost) = lost {
+            self.warnings.push(format!(
+                "the archive has lost the users and settings of {lost}, and perhaps earlier changes. Check \
+                 the users and the keyspaces of the result"
+            ));
+        }
         let name = match &omissions.pin {
             Some(pin) => pin.record_in(&objects)?,
             None => objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)?,
         };
+        self.may_hide_protection = lost.is_some() || search.has_unrecorded_protection(&objects, name).await;
         let Some(name) = name else {
             self.warnings.push(NO_RECORD.into());
             return Ok(());
@@ -174,7 +193,13 @@ impl ClusterPoint {
                 self.time.min(name.time.minus(Duration::from_millis(1)))
             )));
         }
-        self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
+        if let Some((stopped, next)) = search.unrecorded_change(&objects, name) {
+            self.warnings.push(format!(
+                "an archiver stopped at {stopped}, and the users or settings had changed by {}. The result \
+                 has the earlier ones",
+                next.time
+            ));
+        }
         self.add_keyspaces(search, name, &record, omissions).await?;
         if !omissions.without_native_keys {
             self.add_native(search, history, &objects, omissions).await?;
@@ -407,38 +432,30 @@ impl Search<'_> {
         Ok(without_unused_events(point))
     }
 
-    /// A warning if the next record is lost, because that hides the loss of earlier ones.
-    fn uncertain_record(&self, objects: &ClusterObjects, history: &History, revision: u64) -> Option<String> {
+    /// The time of the next record if it is lost, which hides the loss of earlier ones.
+    fn lost_record(&self, objects: &ClusterObjects, history: &History, revision: u64) -> Option<Time> {
         let lost = objects.lost_next(&self.markers, self.time?)?;
         // The records after a held span have expired.
         let span = history.dated.spans().into_iter().find(|it| it.end.revision >= revision)?;
-        (lost <= span.end.time).then(|| {
-            format!(
-                "the archive has lost the users and settings of {lost}, and perhaps earlier changes. Check \
-                 the users, the keyspaces and access control of the result"
-            )
-        })
+        (lost <= span.end.time).then_some(lost)
     }
 
-    /// A warning if a writer stopped before the point, and the next record has other settings.
-    fn unrecorded_change(
-        &self,
-        objects: &ClusterObjects,
-        used: RecordName,
-        id: TimelineId,
-    ) -> Option<String> {
+    /// The time at which a writer stopped before the point, and the next record, if that has other settings.
+    fn unrecorded_change(&self, objects: &ClusterObjects, used: RecordName) -> Option<(Time, RecordName)> {
         let time = self.time?;
         let next = objects.records.iter().find(|it| it.time > time).filter(|it| it.version > used.version)?;
         let previous = objects.records.iter().rfind(|it| it.time <= time)?;
-        let ends = self.markers.of(id).map(|it| it.mark.time);
+        let ends = self.markers.of(objects.timeline).map(|it| it.mark.time);
         let stopped = ends.filter(|it| (previous.time..next.time).contains(it)).max()?;
-        (time.since(stopped) > MARK_DISTANCE_MAX).then(|| {
-            format!(
-                "an archiver stopped at {stopped}, and the users or settings had changed by {}. The result \
-                 has the earlier ones",
-                next.time
-            )
-        })
+        (time.since(stopped) > MARK_DISTANCE_MAX).then_some((stopped, *next))
+    }
+
+    /// Whether the record after an unrecorded change has access control on, or cannot be read.
+    async fn has_unrecorded_protection(&self, objects: &ClusterObjects, used: Option<RecordName>) -> bool {
+        let Some((_, next)) = used.and_then(|used| self.unrecorded_change(objects, used)) else {
+            return false;
+        };
+        !objects.read(self.store, next).await.is_ok_and(|record| !record.policy.is_enabled())
     }
 }
 
@@ -460,25 +477,27 @@ fn without_unused_events(mut point: Point) -> Point {
     point
 }
 
-/// The users and roles of one keyspace at a point, as a policy for a separate cluster. `None`: only its
-/// snapshot has them.
-pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>, ArchiveError> {
-    Ok(record_of(store, point, None).await?.map(|it| it.policy.protected_accounts(None)))
-}
-
-async fn record_of(store: &Store, point: &Point, pin: Option<&Pin>) -> Result<Option<Record>, ArchiveError> {
-    let markers = Markers::read(store).await?;
-    let listing = Listing { timeline: point.timeline.clone(), ahead: Default::default() };
-    let history = History::new(listing, &markers, Time::now());
-    let time = match point.time {
-        Some(time) => Some(time).filter(|it| *it < history.dated.newest().time),
-        None => history.time_of(store, point.revision).await?,
-    };
-    let objects = ClusterObjects::list(store, &point.timeline.keyspace, point.timeline.id).await?;
-    let name = match pin {
-        Some(pin) => pin.record_in(&objects)?,
-        None => objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))?,
-    };
-    let Some(name) = name else { return Ok(None) };
-    objects.read(store, name).await.map(Some)
+impl Accounts {
+    pub async fn at(store: &Store, point: &Point, pin: Option<&Pin>) -> Result<Self, ArchiveError> {
+        let markers = Markers::read(store).await?;
+        let listing = Listing { timeline: point.timeline.clone(), ahead: Default::default() };
+        let history = History::new(listing, &markers, Time::now());
+        let time = match point.time {
+            Some(time) => Some(time).filter(|it| *it < history.dated.newest().time),
+            None => history.time_of(store, point.revision).await?,
+        };
+        let objects = ClusterObjects::list(store, &point.timeline.keyspace, point.timeline.id).await?;
+        let name = match pin {
+            Some(pin) => pin.record_in(&objects)?,
+            None => objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))?,
+        };
+        let search = Search { store, markers, time };
+        let may_hide_protection = search.lost_record(&objects, &history, point.revision).is_some()
+            || search.has_unrecorded_protection(&objects, name).await;
+        let record = match name {
+            Some(name) => Some(objects.read(store, name).await?),
+            None => None,
+        };
+        Ok(Self { record, may_hide_protection })
+    }
 }

@@ -37,7 +37,7 @@ use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::HashCheck;
 
 use crate::ambiguity::selected_object;
-use crate::cluster::{ClusterPoint, Omissions, accounts_at};
+use crate::cluster::{Accounts, ClusterPoint, Omissions};
 use crate::encryption::Key;
 use crate::error::ArchiveError;
 use crate::point::Target;
@@ -55,6 +55,8 @@ use keys::Snapshot;
 
 /// The distance of restored indexes and revisions from the source's: 12 days at a million a second.
 pub const AHEAD: u64 = 1 << 40;
+/// Why a point of an archive needs `--allow-public`.
+pub const MISSING_RECORD: &str = "the archive lacks a change that may have turned on access control";
 
 pub struct Options {
     pub key: Option<Key>,
@@ -73,6 +75,8 @@ pub struct Wanted<'a> {
     pub takes_only_one: bool,
     /// If not, an archive's records are not read, and its result has no users.
     pub needs_users: bool,
+    /// Whether to refuse a point of an archive that may lack a change of access control. Needs the users.
+    pub needs_public_source: bool,
 }
 
 /// The hashed shards of a new cluster.
@@ -120,6 +124,8 @@ pub struct Chosen {
     pub flags: String,
     /// The keyspaces that are left out because the point has no catalog.
     pub others: Vec<String>,
+    /// Whether it has access control off, although a change that the archive lacks may have turned it on.
+    pub may_have_lost_protection: bool,
 }
 
 impl Source {
@@ -170,19 +176,20 @@ impl Source {
         let point = ClusterPoint::find(store, target, omissions).await?;
         on_point(&point);
         let (dir, etcd) = (self.options.spool_dir.as_deref(), &point.etcd);
-        let mut chosen = Chosen { revision: etcd.revision, flags: point.flags(), others: Vec::new() };
-        let image = if let Some(record) = &point.record {
-            Image::Cluster(
-                ArchivedCluster::fetch(store, &point, record, shards, dir, on_progress).await?.into(),
-            )
+        let mut others = Vec::new();
+        let (is_protected, image) = if let Some(record) = &point.record {
+            let cluster = ArchivedCluster::fetch(store, &point, record, shards, dir, on_progress).await?;
+            (cluster.policy.is_enabled(), Image::Cluster(cluster.into()))
         } else {
-            chosen.others = keyspaces_in(store).await?;
-            chosen.others.retain(|name| *name != etcd.timeline.keyspace && name != DEFAULT_NAME);
+            others = keyspaces_in(store).await?;
+            others.retain(|name| *name != etcd.timeline.keyspace && name != DEFAULT_NAME);
             let users = point.accounts.as_ref().map(|it| it.policy.protected_accounts(None));
-            Image::Snapshot(
-                fetch_keyspace(store, etcd, users, floor_of(etcd), dir, on_progress).await?.into(),
-            )
+            let snapshot = fetch_keyspace(store, etcd, users, floor_of(etcd), dir, on_progress).await?;
+            (snapshot.contents.policy.is_enabled(), Image::Snapshot(snapshot.into()))
         };
+        let may_have_lost_protection = point.may_hide_protection && !is_protected;
+        let chosen =
+            Chosen { revision: etcd.revision, flags: point.flags(), others, may_have_lost_protection };
         Ok((image, Some(chosen)))
     }
 
@@ -193,7 +200,7 @@ impl Source {
         wanted: Wanted<'_>,
         on_progress: OnProgress<'_>,
     ) -> Result<(Snapshot, Option<String>), SourceError> {
-        let Wanted { name, takes_only_one, needs_users } = wanted;
+        let Wanted { name, takes_only_one, needs_users, needs_public_source } = wanted;
         let (dir, note) = (self.options.spool_dir.as_deref(), self.options.note);
         let of_archives = Target { from_keyspace: None, ..target.clone() };
         match self.find(&of_archives, &Omissions::default(), &NewShards::default(), on_progress).await? {
@@ -205,11 +212,18 @@ impl Source {
                 }
                 let name = Some(point.timeline.keyspace.clone());
                 if needs_users {
-                    let users = accounts_at(store, &point).await?;
-                    return Ok((
-                        fetch_keyspace(store, &point, users, point.newest, dir, on_progress).await?,
-                        name,
-                    ));
+                    let Accounts { record, may_hide_protection } = Accounts::at(store, &point, None).await?;
+                    if may_hide_protection && needs_public_source {
+                        return Err(ArchiveError::Settings(format!(
+                            "{MISSING_RECORD}, and this cluster has none. Run `kvctl auth enable` first. \
+                             --allow-public restores anyway. Nothing was changed"
+                        ))
+                        .into());
+                    }
+                    let users = record.map(|it| it.policy.protected_accounts(None));
+                    let snapshot =
+                        fetch_keyspace(store, &point, users, point.newest, dir, on_progress).await?;
+                    return Ok((snapshot, name));
                 }
                 let file = spool::create(dir)?;
                 let mut contents = fetch(store, &point, point.newest, &file, on_progress).await?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use distribkv_archive::ambiguity::selected_object;
-use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
+use distribkv_archive::cluster::{Accounts, ClusterPoint, Omissions};
 use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
 use distribkv_archive::encryption::{Key, decrypt, is_encrypted};
 use distribkv_archive::history::History;
@@ -311,7 +311,7 @@ impl Verifier {
             if is_whole && timeline.keyspace == DEFAULT_NAME {
                 return Ok(ClusterPoint::find(store, &target, &self.omissions).await?.warnings);
             }
-            accounts_at(store, &target.find(store, &timeline.keyspace, false).await?)
+            Accounts::at(store, &target.find(store, &timeline.keyspace, false).await?, None)
                 .await
                 .map(|_| Vec::new())
         };

@@ -156,9 +156,9 @@ async fn snapshot_of(context: &Context, path: &Path, args: &RestoreArgs) -> Resu
         context.clerk.keyspace().has_access_control().await.map_err(explain_call)? == Some(true);
     let needs_public_source = !is_protected && !args.allow_public;
     let takes_users = prefix.is_none() && !keeps_users;
+    let needs_users = takes_users || needs_public_source;
     // A keyspace is replaced with another one's keys only if the command names both.
-    let wanted =
-        Wanted { name, takes_only_one: !args.replace, needs_users: takes_users || needs_public_source };
+    let wanted = Wanted { name, takes_only_one: !args.replace, needs_users, needs_public_source };
     let (mut snapshot, origin) = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
     let contents = &mut snapshot.contents;
     if needs_public_source && (contents.policy.is_enabled() || contents.may_have_lost_protection()) {
