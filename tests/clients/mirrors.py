@@ -121,7 +121,7 @@ class Mirror(Process):
             assert succeeded(done) or is_early, done.stderr
             return succeeded(done)
 
-        arguments = ["fence", *self.source, "--yes", "--output=json", "--timeout=60s"]
+        arguments = ["fence", *self.source, "--yes", "--allow-user-changes", "--output=json", "--timeout=60s"]
         done = wait_for("the fence", lambda: self.attempt(*arguments), is_fenced, pause=0)
         return int(json.loads(done.stdout)["revision"])
 

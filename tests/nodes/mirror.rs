@@ -74,7 +74,11 @@ impl Side {
 
     /// Starts `run`, and waits until the mirror has reached the source.
     async fn follow(&self, source: &Self) -> Process {
-        let run = Process::start(self.command(&format!("mirror run {}", source.as_source())));
+        self.follow_with(source, "").await
+    }
+
+    async fn follow_with(&self, source: &Self, flags: &str) -> Process {
+        let run = Process::start(self.command(&format!("mirror run {} {flags}", source.as_source())));
         run.wait_for_line("following the source").await;
         self.catch_up(source).await;
         run
@@ -262,10 +266,22 @@ async fn users_arrive_and_only_operators_use_mirrors() {
     mirror.refuse(&format!("mirror run {}", source.as_source()), 2, "--allow-public").await;
     enable(&mirror, "two").await;
     let mirror = Side { flags: "--user root:two", ..mirror };
+    // As an operator, ann could use each of these.
+    let (line, native) =
+        (format!("mirror run {}", source.as_source()), Side { name: "native", ..mirror.clone() });
+    for (side, add, remove) in
+        [(&native, "put k 1", "delete k"), (&mirror, "keyspace create red", "keyspace delete red --yes")]
+    {
+        side.succeed(add).await;
+        mirror.refuse(&line, 2, "\"ann\" has the role root").await;
+        side.succeed(remove).await;
+    }
     mirror.succeed("user add bob:pw").await;
-    mirror.refuse(&format!("mirror run {}", source.as_source()), 2, "has the user \"bob\"").await;
+    mirror.refuse(&line, 2, "has the user \"bob\"").await;
     mirror.succeed("user grant-role bob root").await;
-    let run = mirror.follow(&source).await;
+    mirror.refuse(&line, 2, "--allow-operators").await;
+    assert_eq!(mirror.status().await["stage"], "serving");
+    let run = mirror.follow_with(&source, "--allow-operators").await;
     assert_eq!(Side { flags: "--user ann:pw", ..mirror.clone() }.succeed("get k --stale").await, "1");
     for line in ["user delete ann", "user add cy:pw"] {
         source.succeed(line).await;

@@ -114,6 +114,12 @@ def test_users_that_are_added_after_the_load_arrive(source, target, request):
     mirror = mirror_of([source], [target])
     request.addfinalizer(mirror.stop)
     mirror.start()
+    if source.status()["version"].startswith(("3.4.", "3.5.")):
+        wait_for(
+            "the refusal",
+            lambda: mirror.attempt("fence", "--yes", *mirror.source),
+            lambda done: done.returncode == USAGE and "--allow-user-changes" in done.stderr,
+        )
     source.etcdctl("role", "add", "late")
     source.etcdctl("role", "grant-permission", "late", "readwrite", "own")
     source.etcdctl("user", "add", "late:password")

@@ -31,13 +31,7 @@ pub enum MirrorCommand {
     ///
     /// An etcd gets a CORRUPT alarm. After a failure or Ctrl-C, the source takes writes again. --timeout
     /// limits the wait for the mirror.
-    Fence {
-        #[command(flatten)]
-        source: SourceArgs,
-        /// Does not ask for confirmation
-        #[arg(long, short)]
-        yes: bool,
-    },
+    Fence(FenceArgs),
     /// Removes the seal, and lets the source take writes again
     Unfence(SourceArgs),
     /// Lets a sealed mirror serve clients
@@ -51,11 +45,30 @@ pub struct RunArgs {
     /// Copies the keys although the source needs a login or a certificate, and the target does not
     #[arg(long)]
     pub allow_public: bool,
+    /// In the keyspace etcd: lets the source's users with the role root become operators of a target that has
+    /// other keys, keyspaces or operators
+    #[arg(long)]
+    pub allow_operators: bool,
     /// Replaces the mirror's keys with those of a new snapshot, even if the source has lost writes
     #[arg(long)]
     pub reload: bool,
     #[command(flatten)]
     pub wait: WaitFlag,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct FenceArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Does not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Fences an etcd before 3.6 that has access control, although any client may then change its users
+    #[arg(long)]
+    pub allow_user_changes: bool,
+    /// As for `run`. The fence copies the users of etcd 3.4 once more
+    #[arg(long)]
+    pub allow_operators: bool,
 }
 
 #[derive(Debug, clap::Args)]

@@ -37,7 +37,8 @@ impl<'a> MirrorContext<'a> {
         if access.source_keyspace.is_some() && matches!(source, Err(MirrorFault::Source(_))) {
             note("if the source is an etcd, leave out --source-keyspace");
         }
-        Ok(Pair { target: &self.target, source: source?, address })
+        let allows_operators = self.keyspace != DEFAULT_NAME;
+        Ok(Pair { target: &self.target, source: source?, address, allows_operators })
     }
 
     /// A command on this mirror, without the flags that reach its cluster.

@@ -54,6 +54,11 @@ pub enum MirrorFault {
          keys. Run `kvctl auth enable` in the target first. `kvctl mirror run --allow-public` copies anyway"
     )]
     Unprotected,
+    #[error(
+        "while it is fenced, etcd before 3.6 may let any client change its users and roles. Upgrade it, or \
+         let only trusted hosts reach it and pass --allow-user-changes. Nothing was changed"
+    )]
+    ExposesUsers,
     #[error("the source has another history than the mirror: {0}. {RELOAD}")]
     OtherHistory(String),
     #[error(
@@ -98,6 +103,12 @@ pub enum MirrorFault {
         name = .0.as_ref().map(|name| format!(": {name:?}")).unwrap_or_default()
     )]
     NameOfOperator(Option<String>),
+    #[error(
+        "the source's user {0:?} has the role root, and would become an operator of the whole target, with \
+         its other keys, keyspaces and users. Mirror into a created keyspace, or pass --allow-operators. \
+         Until then, no users are copied"
+    )]
+    NewOperator(String),
     #[error(
         "{0}. Its member at {1} answers, but the fence cannot be tested without a quorum. Start the other \
          members, or stop all of them, and repeat the command. Nothing was changed"

@@ -262,9 +262,11 @@ impl<'a> Follower<'a> {
         let mut retries = Retries::default();
         loop {
             match self.pair.set_users(epoch, before, accounts).await {
-                Err(fault @ (MirrorFault::NameOfOperator(_) | MirrorFault::Target(_))) => {
-                    retries.after(&fault).await
-                }
+                Err(
+                    fault @ (MirrorFault::NameOfOperator(_)
+                    | MirrorFault::NewOperator(_)
+                    | MirrorFault::Target(_)),
+                ) => retries.after(&fault).await,
                 result => return result,
             }
             if self.pair.source.protection().await? != before {

@@ -46,6 +46,8 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
         if base < start {
             return Err(MirrorFault::Later("the snapshot came from a member that is behind".into()));
         }
+        // A refusal after the first step would leave a mirror that is loading.
+        pair.check_operators(&pair.source.users(Some(&snapshot)).await?).await?;
         let (keys, leases) = (snapshot.contents.key_count(), snapshot.contents.leases.len());
         let mut session = Session { source: pair.source.id, ..pair.target.session(&before.mirror) };
         let saved = Saved { snapshot: &snapshot, progress: start_progress() };

@@ -51,9 +51,10 @@ pub async fn run(global: &Context, command: MirrorCommand) -> Result<(), Failure
         MirrorCommand::Run(_) => unreachable!("it connects by itself"),
         MirrorCommand::Status => status::status(context).await,
         MirrorCommand::Verify(source) => verify::verify(context, &context.pair(&source).await?).await,
-        MirrorCommand::Fence { source, yes } => {
-            let has_credentials = source.access.flags.has_credentials();
-            Box::pin(switch::fence(context, &context.pair(&source).await?, yes, has_credentials)).await
+        MirrorCommand::Fence(args) => {
+            let mut pair = context.pair(&args.source).await?;
+            pair.allows_operators |= args.allow_operators;
+            Box::pin(switch::fence(context, &pair, &args)).await
         }
         MirrorCommand::Unfence(source) => switch::unfence(context, &context.pair(&source).await?).await,
         MirrorCommand::Promote(args) => promote::promote(context, &args).await,

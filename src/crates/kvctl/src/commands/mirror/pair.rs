@@ -4,6 +4,7 @@ use distribkv_archive::mirroring::Conflict;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::v1::mirror_request::Users;
+use distribkv_client::wire::v1::{ListKeyspacesRequest, ScanRequest};
 use distribkv_state::auth::{Policy, ROOT};
 use distribkv_state::mvcc::{MirrorStatus, Stage};
 
@@ -17,6 +18,8 @@ pub struct Pair<'a> {
     pub source: Source,
     /// The arguments that name the source.
     pub address: String,
+    /// Whether any user with the role `root` may be copied. In a created keyspace, it is no operator.
+    pub allows_operators: bool,
 }
 
 /// Fails if the source is behind a revision that the mirror had earlier.
@@ -68,6 +71,35 @@ impl Pair<'_> {
         Ok(known.unwrap_or(false))
     }
 
+    /// Fails if a user of the source would become an operator of a target that has more than the mirror.
+    pub async fn check_operators(&self, accounts: &Policy) -> Result<(), MirrorFault> {
+        if self.allows_operators {
+            return Ok(());
+        }
+        let own = self.target.users().await?;
+        let new = accounts.users.keys().find(|name| accounts.is_operator(name) && !own.is_operator(name));
+        match new {
+            Some(name) if own.is_enabled() && self.is_target_shared(&own).await? => {
+                Err(MirrorFault::NewOperator(name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the target has its own operators besides `root`, created keyspaces, or native keys.
+    async fn is_target_shared(&self, own: &Policy) -> Result<bool, MirrorFault> {
+        let (clerk, copied) = (&self.target.clerk, self.target.summary().await?.mirror.operators);
+        if own.users.keys().any(|name| name != ROOT && own.is_operator(name) && !copied.contains(name)) {
+            return Ok(true);
+        }
+        let request = ListKeyspacesRequest { linearizable: true, ..Default::default() };
+        if !clerk.keyspaces().list(request).await.map_err(MirrorFault::Target)?.keyspaces.is_empty() {
+            return Ok(true);
+        }
+        let mut scan = clerk.scan(ScanRequest { limit: 1, keys_only: true, ..Default::default() });
+        Ok(scan.next().await.map_err(MirrorFault::Target)?.is_some())
+    }
+
     /// Copies the users and roles. `before` was read before the snapshot.
     pub async fn copy_users(
         &self,
@@ -85,6 +117,7 @@ impl Pair<'_> {
         before: Option<Protection>,
         accounts: &Policy,
     ) -> Result<(), MirrorFault> {
+        self.check_operators(accounts).await?;
         let revision = before.map_or(0, |before| before.revision);
         let users = Users { epoch, revision, accounts: accounts.encode().into() };
         match self.target.set_users(users).await {

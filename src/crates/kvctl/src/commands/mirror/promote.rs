@@ -104,7 +104,7 @@ async fn check_source(
     if source.remote.is_none() && !args.clients_moved {
         return Err(MirrorFault::SourceAnswers(address).into());
     }
-    let pair = Pair { target, source, address };
+    let pair = Pair { target, source, address, allows_operators: false };
     pair.check_source(status)?;
     let fence = SourceFence::new(&pair, context.keyspace);
     let reason = if !fence.is_closed().await? {

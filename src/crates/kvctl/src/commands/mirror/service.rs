@@ -21,7 +21,8 @@ pub async fn run(global: &Context, args: &RunArgs) -> Result<(), Failure> {
     };
     let work = args.wait.start(async || {
         let Some(context) = unless_promoted(global, &args.source).await? else { return Ok(()) };
-        let pair = context.pair_with(clerk.clone(), &args.source).await?;
+        let mut pair = context.pair_with(clerk.clone(), &args.source).await?;
+        pair.allows_operators |= args.allow_operators;
         let status = Box::pin(Runner::new(global, &pair, args).run()).await?;
         log(format_args!("the keyspace is promoted, at revision {}", status.revision));
         Ok(())

@@ -9,6 +9,7 @@ use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage, Step};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
+use super::args::FenceArgs;
 use super::context::MirrorContext;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
@@ -31,20 +32,24 @@ const USERS_TIME_MAX: Duration = Duration::from_secs(3);
 /// An unfence may take this multiple of the timeout, because both sides may have an election.
 const UNFENCE_TIMEOUTS: u32 = 3;
 
-pub async fn fence(
-    context: &MirrorContext<'_>,
-    pair: &Pair<'_>,
-    is_confirmed: bool,
-    has_credentials: bool,
-) -> Result<(), Failure> {
+pub async fn fence(context: &MirrorContext<'_>, pair: &Pair<'_>, args: &FenceArgs) -> Result<(), Failure> {
     let (mut fence, before) = (SourceFence::new(pair, context.keyspace), pair.following().await?);
     let unfence = context.command("unfence", &pair.address);
     if before.mirror.stage == Stage::Sealed && fence.is_closed().await? {
         return report_seal(context, pair, before.revision, Duration::ZERO);
     }
     check(pair, &fence).await?;
-    warn_of_effects(pair, &fence, &before, has_credentials).await?;
-    if !is_confirmed {
+    let has_credentials = args.source.access.flags.has_credentials();
+    let is_protected = pair.source.protection().await?.map_or(has_credentials, |it| it.is_enabled);
+    warn_of_effects(pair, &before, is_protected).await?;
+    if is_protected
+        && !args.allow_user_changes
+        && let SourceFence::Etcd(fence) = &fence
+        && fence.exposes_users().await?
+    {
+        return Err(MirrorFault::ExposesUsers.into());
+    }
+    if !args.yes {
         confirm(&format!("the source {:x} will refuse all writes", pair.source.id), "yes", "yes")?;
     }
     if let SourceFence::Etcd(fence) = &mut fence {
@@ -95,9 +100,8 @@ async fn record_members(pair: &Pair<'_>) -> Result<(), MirrorFault> {
 
 async fn warn_of_effects(
     pair: &Pair<'_>,
-    fence: &SourceFence<'_>,
     status: &MirrorStatus,
-    has_credentials: bool,
+    is_protected: bool,
 ) -> Result<(), MirrorFault> {
     let base = status.mirror.base;
     if base > Revision(1) && status.compacted == base && pair.source.has_revision(base).await? {
@@ -117,18 +121,11 @@ async fn warn_of_effects(
             escape(name),
         ));
     }
-    let is_protected = pair.source.protection().await?.map_or(has_credentials, |it| it.is_enabled);
     if is_protected && pair.is_target_protected().await? {
         note(
             "warning: root keeps the target's password. If that differs, clients that log in as root fail \
              after the switch. `kvctl user passwd root` sets it",
         );
-    }
-    if is_protected
-        && let SourceFence::Etcd(fence) = fence
-        && fence.exposes_users().await?
-    {
-        note("warning: while it is fenced, etcd before 3.6 may let any client change its users and roles");
     }
     Ok(())
 }
