@@ -319,11 +319,21 @@ async fn a_standby_is_promoted_after_a_restart_without_one_member() {
     }
     let mut runner = cluster.start_kvctl(&format!("mirror run {source}"));
     runner.wait_for_line("following the source").await;
+    let is_loaded = async || cluster.kvctl_at(1, "--keyspace etcd get k --stale").await.code == Some(0);
+    wait_until("node 1 has the key", is_loaded).await;
     runner.kill();
-    for id in 1..=3 {
+    for id in 2..=3 {
         cluster.kill(id);
     }
+    // A mirror gives a snapshot only when its node has no leader.
+    let flags = std::mem::replace(&mut cluster.kvctl_flags, "--timeout 8s".into());
+    let is_saved = async || cluster.kvctl_at(1, "keyspace backup etcd saved.db").await.code == Some(0);
+    wait_until("a snapshot without a leader", is_saved).await;
+    cluster.kvctl_flags = flags;
+    cluster.kill(1);
     cluster.start_ready(&[1, 2]).await;
+    let refused = cluster.kvctl_at(2, "keyspace restore copy saved.db").await;
+    assert!(refused.code == Some(2) && refused.output.contains("the source was fenced"), "{refused:?}");
     let is_promoted = async || cluster.kvctl_at(1, "mirror promote --force").await.code == Some(0);
     wait_until("the promotion", is_promoted).await;
     cluster.kvctl_at(2, "--keyspace etcd get k").await.assert_prints(&["v"]);

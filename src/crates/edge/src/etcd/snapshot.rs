@@ -19,7 +19,8 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_shard::route::etcd::HISTORY_KEPT_FOR;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{
-    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Pin, PinnedRead, Position, Refusal, value_length,
+    Answer, EventKind, EventsQuery, KeyRange, LeaseId, MirrorQuery, Pin, PinnedRead, Position, Query,
+    Refusal, Stage, value_length,
 };
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
@@ -62,6 +63,7 @@ struct Export<'a, E: Env, S: Store> {
     header: Option<pb::ResponseHeader>,
     pin: Pin,
     revision: Revision,
+    is_fenced: bool,
     /// The bytes of the file that are not sent yet. `None` until they are known.
     remaining: Option<u64>,
 }
@@ -100,8 +102,20 @@ pub(super) async fn send<E: Env, S: Store>(
     let Answer::Grants(mut leases) = served.value else { return Err(error::mismatch().into()) };
     let negative = leases.partition_point(|(lease, _)| lease.0 < 0);
     leases.rotate_left(negative);
-    let mut export = Export { call, answers, turn, header, pin, revision, remaining: None };
+    // A mirror or a fenced source answers no linearizable read.
+    let is_fenced = consistency == Consistency::Stale && is_mirrored(call).await?;
+    let mut export = Export { call, answers, turn, header, pin, revision, is_fenced, remaining: None };
     or(delay_compactions_on_full_disk(call, revision), export.run(&leases)).await
+}
+
+/// Whether the local replica is that of a mirror or a fenced source.
+async fn is_mirrored<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<bool, CallError> {
+    let query = Query::Mirror(MirrorQuery::Status(Some(Vec::new())));
+    let served = call.scope.keyspace().read(query, Consistency::Stale, call.due()).await;
+    match served.map_err(|error| call.status_of(&error))?.value {
+        Answer::Mirror(status) => Ok(status.mirror.stage != Stage::Serving),
+        _ => Err(error::mismatch().into()),
+    }
 }
 
 /// Waits for the rate limits, unless another keyspace would wait for the turn meanwhile.
@@ -275,6 +289,9 @@ impl<E: Env, S: Store> Export<'_, E, S> {
                 writer.push_lease(*lease, *ttl);
             }
             self.send(writer.take_output(BLOB_BYTES)).await?;
+        }
+        if self.is_fenced {
+            writer.fence();
         }
         let (plan, rest) = writer.finish(self.revision, policy);
         self.send(Some(rest)).await.map(|()| plan)

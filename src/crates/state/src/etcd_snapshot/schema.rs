@@ -20,7 +20,7 @@ pub(super) const USERS: &str = "authUsers";
 pub(super) const ROLES: &str = "authRoles";
 pub(super) const ALARMS: &str = "alarm";
 /// The other buckets that etcd expects. They are written empty. A restore replaces the members.
-pub(super) const UNUSED: [&str; 4] = [ALARMS, "cluster", "members", "members_removed"];
+pub(super) const UNUSED: [&str; 3] = ["cluster", "members", "members_removed"];
 
 pub(super) const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 /// The oldest value of `storageVersion`. etcd 3.6 refuses a higher one, and earlier versions ignore it.

@@ -32,6 +32,7 @@ pub struct SnapshotWriter {
     hash: Option<Context>,
     /// The revision of the last key, and the number of keys with that revision.
     last: (Revision, u64),
+    is_fenced: bool,
 }
 
 impl SnapshotWriter {
@@ -39,7 +40,12 @@ impl SnapshotWriter {
     #[must_use]
     pub fn new(plan: Option<Plan>) -> Self {
         let tree = TreeWriter::new(plan.map(|plan| plan.0).unwrap_or_default());
-        Self { tree, hash: plan.map(|_| Context::new(&SHA256)), last: (Revision(0), 0) }
+        Self { tree, hash: plan.map(|_| Context::new(&SHA256)), last: (Revision(0), 0), is_fenced: false }
+    }
+
+    /// Gives the file the alarm of a fenced etcd, so that its restored copy refuses writes.
+    pub fn fence(&mut self) {
+        self.is_fenced = true;
     }
 
     /// Adds an encoded `mvccpb.KeyValue`. The revisions must not fall.
@@ -84,6 +90,10 @@ impl SnapshotWriter {
         self.tree.end_bucket(schema::LEASES);
         self.write_policy(policy);
         self.write_meta(revision);
+        if self.is_fenced {
+            self.tree.push(schema::Alarm { kind: schema::CORRUPT }.encode_to_vec().into(), Bytes::new());
+        }
+        self.tree.end_bucket(schema::ALARMS);
         for name in schema::UNUSED {
             self.tree.end_bucket(name);
         }
