@@ -373,8 +373,10 @@ async fn a_restore_takes_only_free_ports_or_leaves_them_out() {
         let with_ports = restore(&cluster, 1, source, "--attempt 1").await;
         with_ports.assert_prints(&[]);
         let original = occupy();
-        cluster.start(1);
-        cluster.exit_of(1).await.assert_error(2, &["keyspace blue, is in use"]);
+        for flags in ["--dry-run", ""] {
+            cluster.start_with(1, flags);
+            cluster.exit_of(1).await.assert_error(2, &["keyspace blue, is in use"]);
+        }
         drop(original);
         fs::remove_dir_all(&cluster.node(1).data_dir).expect("it was restored");
         let without = restore(&cluster, 1, source, "--attempt 1 --without-ports").await;
