@@ -1,7 +1,12 @@
 //! Many small requests with large answers leave a node within its memory.
 
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+
 use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::v1::{self, Reason};
+use distribkv_base::http2::frame::{self, Head, Kind};
+use distribkv_base::http2::hpack::encoder::{Encoder, HeaderField};
 use futures_lite::stream;
 use pb::request_op::Request as Op;
 use tokio::task::JoinSet;
@@ -12,7 +17,7 @@ use v1::shard_operation::Operation;
 use super::{txn, unread};
 use crate::footprint::status_of;
 use crate::long_calls::in_time;
-use crate::processes::{Cluster, Node, QUICK_FLAGS, etcd, put};
+use crate::processes::{Cluster, Node, QUICK_FLAGS, WAIT_MAX, etcd, put};
 use crate::shard_batch::shard_batch;
 
 const MEMORY_MIB: u64 = 256;
@@ -21,7 +26,8 @@ const VALUE_BYTES: usize = 1_000_000;
 /// A node with a large value under `k` in both APIs.
 async fn start() -> Cluster {
     let memory = format!("{MEMORY_MIB}MiB");
-    let mut cluster = Cluster::new(1, &[&QUICK_FLAGS[..], &["--memory-bytes", &memory]].concat());
+    let flags = ["--memory-bytes", &memory, "--cores", "4", "--no-pin"];
+    let mut cluster = Cluster::new(1, &[&QUICK_FLAGS[..], &flags].concat());
     cluster.start_all().await;
     cluster.node(1).kv().put(put("k", vec![7; VALUE_BYTES])).await.expect("it fits");
     etcd::kv(cluster.node(1)).put(etcd::put("k", vec![7; VALUE_BYTES])).await.expect("it fits");
@@ -70,6 +76,63 @@ async fn one_unread_answer_on_each_of_many_connections() {
     let calls = (0..40).map(|_| unread(cluster.node(1).channel(), txn(operations.clone())));
     let _unread = in_time("a Txn", JoinSet::from_iter(calls).join_all()).await;
     assert_within_memory(cluster.node(1));
+}
+
+/// The frames of a client whose windows stay closed: a thousand requests for the key `s`, and a PING.
+fn unread_requests(path: &str, content_type: &str) -> Vec<u8> {
+    const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
+    let fields = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", content_type)];
+    let mut frames = frame::PREFACE.to_vec();
+    let mut add = |kind, flags, stream, payload: &[u8]| {
+        Head { len: payload.len(), kind, flags, stream }.write(&mut frames);
+        frames.extend_from_slice(payload);
+    };
+    add(Kind::Settings, 0, 0, &[&INITIAL_WINDOW_SIZE[..], &[0; 4]].concat());
+    let mut block = Vec::new();
+    for (name, value) in fields {
+        Encoder::encode_literal(HeaderField { index: 0, name, value }, &mut block);
+    }
+    for stream in (1..2000).step_by(2) {
+        add(Kind::Headers, frame::END_HEADERS, stream, &block);
+        add(Kind::Data, frame::END_STREAM, stream, b"\0\0\0\0\x03\x0a\x01s");
+    }
+    add(Kind::Ping, 0, 0, &[0; 8]);
+    frames
+}
+
+fn wait_for_ping(connection: &TcpStream) -> io::Result<()> {
+    connection.set_read_timeout(Some(WAIT_MAX))?;
+    let (mut input, mut head) = (BufReader::new(connection), [0; frame::HEAD_BYTES]);
+    loop {
+        input.read_exact(&mut head)?;
+        let head = Head::read(&head);
+        if head.kind == Kind::Ping {
+            return Ok(());
+        }
+        input.read_exact(&mut vec![0; head.len])?;
+    }
+}
+
+#[tokio::test]
+async fn a_thousand_unread_calls_on_each_of_many_connections() -> io::Result<()> {
+    for (path, content_type) in [
+        ("/etcdserverpb.KV/Range", "application/grpc"),
+        ("/distribkv.v1.KV/Get", "application/grpc"),
+        ("/version", "text/plain"),
+    ] {
+        let cluster = start().await;
+        let (node, frames) = (cluster.node(1), unread_requests(path, content_type));
+        node.kv().put(put("s", vec![7; 2000])).await.expect("it fits");
+        etcd::kv(node).put(etcd::put("s", vec![7; 20_000])).await.expect("it fits");
+        let mut connections = Vec::new();
+        for _ in 0..80 {
+            connections.push_mut(TcpStream::connect(&node.address)?).write_all(&frames)?;
+        }
+        connections.iter().try_for_each(wait_for_ping)?;
+        etcd::kv(node).put(etcd::put("other", "")).await.expect("another client is served");
+        assert_within_memory(node);
+    }
+    Ok(())
 }
 
 #[tokio::test]

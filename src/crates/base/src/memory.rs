@@ -32,9 +32,11 @@ pub struct MemoryPlan {
     /// The cache of a restore that replays a log.
     pub replay_cache: usize,
 
-    /// One core serves a connection, so these two pools are not divided among the cores.
+    /// One core serves a connection, so these three pools are not divided among the cores.
     pub large_answers: usize,
     pub long_calls: usize,
+    /// The tasks of other calls need no room in their pool until clients take this much.
+    pub tasks: usize,
     /// The number of connections. An idle one with TLS takes about a quarter of its part.
     pub connections: usize,
 
@@ -90,6 +92,7 @@ impl MemoryPlan {
 
             large_answers: (memory / 4).min(4 << 30),
             long_calls: (memory / 8).min(2 << 30),
+            tasks: memory / 8,
             connections: memory / (64 << 10),
 
             is_small,

@@ -29,7 +29,7 @@ const STREAM_BYTES: usize = 20 << 10;
 const WAITER_BYTES: usize = 32 << 10;
 /// The same for a call of `KV.Wait`.
 const KEY_WAIT_BYTES: usize = 8 << 10;
-/// The memory of the task of any other call.
+/// The bytes in flight of any other call.
 pub(crate) const SHORT_CALL_BYTES: usize = 4 << 10;
 /// The memory that a call keeps of its request, as a multiple of the message. Keys and ranges repeat a name.
 const MEMORY_PER_REQUEST_BYTE: usize = 8;

@@ -12,4 +12,4 @@ pub(crate) mod reply;
 pub(crate) mod uploads;
 
 pub(crate) use messages::Messages;
-pub(crate) use reply::{Answers, Reply};
+pub(crate) use reply::{Answers, Reply, UNREAD_ANSWERS};

@@ -40,6 +40,8 @@ const PROGRESS_BYTES_MIN: usize = 256 << 10;
 /// The patience with a keyspace that holds the memory of others. Their calls should not time out meanwhile.
 pub(crate) const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
 pub(crate) const RIVALS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The reason in the log.
+pub(crate) const UNREAD_ANSWERS: &str = "too many unread answers: further ones are dropped";
 
 /// Other calls that may wait for the end of an answer.
 #[derive(Clone)]
@@ -193,9 +195,9 @@ impl BlockedReply {
         budget: &Budget,
         frame: &Bytes,
     ) -> Option<Reservation> {
-        let reserved = if budget.fills_node() { None } else { budget.try_reserve_unread(frame.len()) };
+        let reserved = budget.try_reserve_unread(frame.len());
         if reserved.is_none() {
-            scope.log_refusal("too many unread answers: further ones are dropped");
+            scope.log_refusal(UNREAD_ANSWERS);
         }
         reserved
     }
@@ -203,7 +205,6 @@ impl BlockedReply {
     /// Sends the message as the client's windows open, and then the trailers. The caller holds its
     /// reservation.
     pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {
-        let _memory = scope.memory().claim_waiting_call();
         let mut answers = Answers::new(self.stream, self.timer, scope, Some(deadline));
         answers.outlast_deadline(scope);
         if answers.send(frame).await.is_ok() {

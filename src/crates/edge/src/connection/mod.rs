@@ -72,7 +72,7 @@ use crate::access::Callers;
 use crate::dispatch::activity::{ActiveStream, Activity, shared_due};
 use crate::dispatch::calls::Calls;
 use crate::dispatch::stream::{self, Incoming, MethodCache, Rejection};
-use crate::grpc::{Inlet, Outlet};
+use crate::grpc::{Inlet, Outlet, Status};
 use crate::http2::{Channel, NewStream, PausedSession, Session};
 use crate::keyspace::Store;
 use crate::limits::backlog;
@@ -429,10 +429,14 @@ where
         if is_web(&self.scope, &fields) {
             let (edge, budget, web) = (self.edge.clone(), self.budget.clone(), Rc::clone(&self.web));
             let ends = self.channel.stream(id);
+            let Some(task) = self.scope.try_start_task(&budget, &self.callers.of(None)) else {
+                // An answer could wait for the client's window, so the stream is reset.
+                return self.scope.log_if_overloaded(&Status::too_many_bytes_in_flight());
+            };
             return self.scope.env().spawn(async move {
                 // A client that is gone needs no further answer.
                 let _ = web.serve(&edge, &budget, fields, ends).await;
-                drop(active);
+                drop((active, task));
             });
         }
         let ((body, sender), caller) = (self.channel.stream(id), self.callers.of(fields.token.as_ref()));
@@ -457,10 +461,11 @@ where
         else {
             return;
         };
+        let Some((accepted, task)) = accepted.with_task(&self.scope, &self.budget) else { return };
         let (dispatcher, budget) = (self.edge.dispatcher(), self.budget.clone());
         // The future is created inside the task: moving one future into another doubles its size.
         self.scope.env().spawn(async move {
-            stream::serve(&dispatcher, &budget, accepted).await;
+            stream::serve(&dispatcher, &budget, accepted, Some(task)).await;
             drop(active);
         });
     }
@@ -476,10 +481,13 @@ where
             return rejection.answer(&self.scope);
         }
         let scope = self.scope.clone();
+        let Some(task) = scope.try_start_task(&self.budget, &self.callers.of(None)) else {
+            return rejection.answer(&scope);
+        };
         self.scope.env().spawn(async move {
             rejection.wait_for_end(scope.env()).await;
             rejection.answer(&scope);
-            drop(active);
+            drop((active, task));
         });
     }
 

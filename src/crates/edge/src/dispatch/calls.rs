@@ -17,7 +17,8 @@ use distribkv_shard::route::call::Answered;
 
 use super::activity::ActiveStream;
 use super::stream::{self, Opened};
-use crate::call::Reply;
+use crate::access::Caller;
+use crate::call::{Reply, UNREAD_ANSWERS};
 use crate::grpc::{Method, ShardCall, Status, Unary};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
@@ -36,6 +37,7 @@ struct Waiting<E: Env, S: Store> {
     call: ShardCall,
     pending: PendingCall<S>,
     reply: Reply,
+    caller: Caller,
     deadline: Instant,
     active: ActiveStream<E>,
     /// The bytes of the request, which are in flight until it is answered.
@@ -78,9 +80,9 @@ impl<E: Env, S: Store> Calls<E, S> {
         };
         let deadline = scope.deadline(accepted.deadline);
         match native::send_to_shard(scope, budget, &accepted.caller, call, message, deadline) {
-            Ok((pending, reserved)) => {
-                let reply = accepted.reply;
-                self.waiting.push(Waiting { call, pending, reply, deadline, active, _reserved: reserved });
+            Ok((pending, _reserved)) => {
+                let (reply, caller) = (accepted.reply, accepted.caller);
+                self.waiting.push(Waiting { call, pending, reply, caller, deadline, active, _reserved });
             }
             Err(status) => accepted.reply.fail(scope, &status),
         }
@@ -111,28 +113,33 @@ impl<E: Env, S: Store> Calls<E, S> {
 
 impl<E: Env, S: Store> Waiting<E, S> {
     fn answer(self, scope: &Scope<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
-        let Self { call, pending, reply, deadline, active, .. } = self;
+        let Self { call, pending, reply, caller, deadline, active, .. } = self;
         let frame = match native::answer(scope, budget, call, outcome) {
             Ok(Answer::Frame(frame)) => frame,
             Ok(Answer::NoRoom(bytes)) => {
+                let Some(task) = scope.try_start_task(budget, &caller) else {
+                    return reply.fail(scope, &Status::too_many_bytes_in_flight());
+                };
                 let retry = Retry { call, read: pending.read, bytes, deadline };
                 let (scope, budget) = (scope.clone(), budget.clone());
                 scope.env().clone().spawn(async move {
                     stream::retry(&scope, &budget, retry, reply).await;
-                    drop(active);
+                    drop((active, task));
                 });
                 return;
             }
             Err(status) => return reply.fail(scope, &status),
         };
+        let Some(blocked) = reply.finish(&frame) else { return };
+        let Some(task) = scope.try_start_task(budget, &caller) else {
+            return scope.log_refusal(UNREAD_ANSWERS);
+        };
         // Reserved here, because other answers may be sent before the first turn of the task.
-        if let Some(blocked) = reply.finish(&frame)
-            && let Some(reserved) = blocked.reserve(scope, budget, &frame)
-        {
+        if let Some(reserved) = blocked.reserve(scope, budget, &frame) {
             let scope = scope.clone();
             scope.env().clone().spawn(async move {
                 blocked.send(&scope, deadline, frame).await;
-                drop((reserved, active));
+                drop((reserved, active, task));
             });
         }
     }

@@ -36,7 +36,7 @@ use crate::grpc::{
 };
 use crate::http2::RequestFields;
 use crate::keyspace::Store;
-use crate::limits::budget::Budget;
+use crate::limits::budget::{Budget, TaskMemory};
 use crate::limits::meter::CallMeter;
 use crate::native::{self, Retry};
 use crate::scope::counters::CounterIndex;
@@ -65,6 +65,28 @@ impl Opened {
     /// Whether it is an admitted call of the etcd API.
     pub(crate) fn is_for_etcd(&self) -> bool {
         matches!(self, Self::Admitted(Accepted { method: Method::Etcd(_), .. }))
+    }
+
+    /// Reserves the memory of its task, or else refuses the call. A task takes that memory before it first
+    /// runs, and while its credentials wait for their check.
+    pub(crate) fn with_task<E: Env, S: Store>(
+        self,
+        scope: &Scope<E, S>,
+        budget: &Budget,
+    ) -> Option<(Self, TaskMemory)> {
+        let caller = match &self {
+            Self::Admitted(accepted) => &accepted.caller,
+            Self::Waiting(unchecked) => &unchecked.caller,
+        };
+        if let Some(task) = scope.try_start_task(budget, caller) {
+            return Some((self, task));
+        }
+        let reply = match self {
+            Self::Admitted(accepted) => accepted.reply,
+            Self::Waiting(unchecked) => unchecked.reply,
+        };
+        reply.fail(scope, &Status::too_many_bytes_in_flight());
+        None
     }
 }
 
@@ -306,8 +328,13 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     None
 }
 
-/// Serves a stream with valid headers.
-pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budget: &Budget, opened: Opened) {
+/// Serves a stream with valid headers. The gateway limits its calls itself, and passes no `task`.
+pub(crate) async fn serve<E: Env, S: Store>(
+    dispatcher: &Dispatcher<E, S>,
+    budget: &Budget,
+    opened: Opened,
+    mut task: Option<TaskMemory>,
+) {
     let Dispatcher { scope, etcd: service, native } = dispatcher;
     let accepted = match opened {
         Opened::Admitted(accepted) => Some(accepted),
@@ -317,12 +344,14 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         return;
     };
     reply.restart_gateway_timer();
-    // A task takes memory even if its request is empty, so it counts before the request is read.
-    let _task = match long_calls::reserve_task(scope, &service.half_closed, budget, &caller, method) {
+    // A call takes memory even if its request is empty, so it counts before the request is read.
+    let _reserved = match long_calls::reserve_task(scope, &service.half_closed, budget, &caller, method) {
         Ok(reserved) => reserved,
         Err(status) => return reply.fail(scope, &status),
     };
     if long_calls::is_long(method) {
+        // Its reservation includes the task.
+        task.take();
         reply.mark_long_lived();
         // These have their own limits, and pause in normal use.
         if !matches!(method, Method::Pipeline | Method::Exchange) {
@@ -419,10 +448,7 @@ pub(crate) async fn retry<E: Env, S: Store>(
     retry: Retry,
     mut reply: Reply,
 ) {
-    if budget.fills_node() {
-        return reply.fail(scope, &Status::too_many_bytes_in_flight());
-    }
-    let (deadline, _memory) = (retry.deadline, scope.memory().claim_waiting_call());
+    let deadline = retry.deadline;
     let answering = pin!(retry.when_free(scope, budget));
     match guard(scope.env(), None, |context| reply.poll_gone(context), answering).await {
         Guarded::Done(Ok((frame, _reserved))) => {

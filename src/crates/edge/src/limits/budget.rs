@@ -11,6 +11,9 @@
 //! refused until the count is below it again. Only far beyond the limit are long ones dropped. Calls that
 //! were admitted together can exceed it even with short answers, so at last any waiting answer is dropped.
 //!
+//! The minimums of many cores can exceed the memory of a small node. So while clients take half of that
+//! memory, a counter above an eighth of its limit is *crowded*: it admits only a few bytes at a time.
+//!
 //! Large etcd requests wait for an `UploadPermit` instead, which keeps them well below the limits.
 //!
 //! Long messages and shard batches leave the last part of each limit to renewals and other short calls.
@@ -46,6 +49,14 @@ const EXHAUSTED_MULTIPLE: usize = 3;
 const REDUCED_GUARANTEE_BYTES: usize = 8 << 10;
 /// The fraction of each limit that a bulk load leaves free.
 const SHORT_CALL_SHARE: usize = 16;
+/// The fraction of its limit above which a counter can be crowded.
+const CROWDED_SHARE: usize = 8;
+/// The free bytes of a crowded counter, for renewals and other short calls.
+const CROWDED_FREE_BYTES: usize = 16 << 10;
+/// The measured memory of a task and its stream, beyond its bytes in flight.
+const TASK_BYTES: usize = 8 << 10;
+/// A connection can always start this many tasks.
+const GUARANTEED_TASKS: usize = 2;
 /// All cores write the count of the node, so small changes stay local.
 const PUBLISHED_STEP_BYTES: usize = 1 << 20;
 
@@ -72,6 +83,8 @@ struct Counter {
     bytes_max: Cell<usize>,
     /// The reserved bytes of calls that wait for a rate limit.
     delayed: Cell<usize>,
+    /// The number of its [`TaskMemory`] values.
+    tasks: Cell<usize>,
     /// Tasks that wait for free bytes, in order of their tickets.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
@@ -79,17 +92,24 @@ struct Counter {
     uploads: Arc<Semaphore>,
     /// For a connection to a created keyspace: the bytes of that keyspace on this core.
     keyspace: Option<Rc<Counter>>,
-    /// For a core: its reserved bytes in the count of the node.
+    /// For a core: its reserved bytes and its tasks in the count of the node.
     claim: MemoryClaim,
 }
 
 impl Counter {
     fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>, node_memory: &NodeMemory) -> Rc<Self> {
-        let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
-        let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
-        let (excess, delayed, bytes_max) = (Cell::new(0), Cell::new(0), Cell::new(bytes_max));
-        let claim = node_memory.claim(Use::Clients);
-        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace, claim })
+        Rc::new(Self {
+            reserved: Cell::new(0),
+            excess: Cell::new(0),
+            bytes_max: Cell::new(bytes_max),
+            delayed: Cell::new(0),
+            tasks: Cell::new(0),
+            waiting: RefCell::default(),
+            last_ticket: Cell::new(0),
+            uploads: Arc::new(Semaphore::new(upload_bytes_max(bytes_max))),
+            keyspace,
+            claim: node_memory.claim(Use::Clients),
+        })
     }
 
     /// The bytes that count against every client.
@@ -109,14 +129,22 @@ impl Counter {
     }
 
     fn free(&self) -> usize {
-        self.bytes_max.get().saturating_sub(self.counted())
+        let free = self.bytes_max.get().saturating_sub(self.counted());
+        if self.is_crowded() { free.min(CROWDED_FREE_BYTES) } else { free }
     }
 
-    /// Publishes the reserved bytes of a core when they have changed by a step.
+    fn is_crowded(&self) -> bool {
+        let node_memory = self.claim.node_memory();
+        self.counted() > self.bytes_max.get() / CROWDED_SHARE
+            && node_memory.sum(Use::Clients) > node_memory.plan().data
+    }
+
+    /// Publishes the memory of a core when it has changed by a step.
     #[inline]
     fn publish(&self) {
-        if self.reserved.get().abs_diff(self.claim.get()) >= PUBLISHED_STEP_BYTES {
-            self.claim.set(self.reserved.get());
+        let bytes = self.reserved.get() + self.tasks.get() * TASK_BYTES;
+        if bytes.abs_diff(self.claim.get()) >= PUBLISHED_STEP_BYTES {
+            self.claim.set(bytes);
         }
     }
 
@@ -246,11 +274,14 @@ impl Budget {
         Share::THREE_QUARTERS.admits(own.reserved.get(), bytes, free) && !self.strains_heap()
     }
 
-    /// Whether the heap is almost full, and its created keyspace has a quarter of the core's limit.
+    /// Whether its created keyspace has much of the core's limit, while the heap is almost full or the core
+    /// is almost crowded.
     fn strains_heap(&self) -> bool {
-        let keyspace = self.connection.keyspace.as_ref();
-        keyspace.is_some_and(|own| own.reserved.get() > self.core.bytes_max.get() / 4)
-            && self.node_memory().is(HeapPressure::Full)
+        let Some(own) = &self.connection.keyspace else { return false };
+        let exceeds = |share| own.reserved.get() > self.core.bytes_max.get() / share;
+        let node_memory = self.node_memory();
+        (exceeds(4) && node_memory.is(HeapPressure::Full))
+            || (exceeds(CROWDED_SHARE) && node_memory.sum(Use::Clients) > node_memory.plan().data / 4 * 3)
     }
 
     pub(crate) fn node_memory(&self) -> &NodeMemory {
@@ -277,13 +308,29 @@ impl Budget {
 
     /// Whether no connection may exceed the limits any more.
     pub(crate) fn is_exhausted(&self) -> bool {
-        let core = &self.core;
-        core.free() == 0 && (core.counted() / EXHAUSTED_MULTIPLE > core.bytes_max.get() || self.fills_node())
+        self.core.counted() / EXHAUSTED_MULTIPLE > self.core.bytes_max.get() || self.core.is_crowded()
     }
 
-    /// Whether all clients together take more than half of the node's memory.
-    pub(crate) fn fills_node(&self) -> bool {
-        self.node_memory().sum(Use::Clients) > self.node_memory().plan().data
+    /// Counts a task that is about to start. While clients take much memory, it also needs room in a pool,
+    /// which divides that among them. `open` returns an empty allocation there.
+    #[inline]
+    pub(crate) fn try_start_task(&self, open: impl FnOnce() -> Allocation) -> Option<TaskMemory> {
+        let node_memory = self.node_memory();
+        let mut pooled = None;
+        if self.connection.tasks.get() >= GUARANTEED_TASKS
+            && node_memory.sum(Use::Clients) > node_memory.plan().tasks
+        {
+            let mut memory = open();
+            if !memory.try_grow(TASK_BYTES) {
+                return None;
+            }
+            pooled = Some(Box::new(memory));
+        }
+        for counter in [&self.connection, &self.core] {
+            counter.tasks.update(|tasks| tasks + 1);
+        }
+        self.core.publish();
+        Some(TaskMemory { budget: self.clone(), _pooled: pooled })
     }
 
     /// Whether it belongs to a created keyspace that exceeds the core's limit by half, or strains the heap.
@@ -349,6 +396,21 @@ impl Budget {
     /// A reservation whose bytes count in a pool of the node, and not as in flight.
     pub(crate) fn of_pool(&self, memory: Allocation) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)), upload: None }
+    }
+}
+
+/// A task of [`Budget::try_start_task`], which counts until this value is dropped.
+pub(crate) struct TaskMemory {
+    budget: Budget,
+    _pooled: Option<Box<Allocation>>,
+}
+
+impl Drop for TaskMemory {
+    fn drop(&mut self) {
+        for counter in [&self.budget.connection, &self.budget.core] {
+            counter.tasks.update(|tasks| tasks - 1);
+        }
+        self.budget.core.publish();
     }
 }
 
@@ -585,7 +647,7 @@ mod tests {
             assert!(further.is_overdrawn() && further.try_reserve_unread(1000).is_some());
             unread.len()
         };
-        assert_eq!([1, 2, 4].map(unread_mib), [97, 129, 129]);
+        assert_eq!([1, 2, 4, 16].map(unread_mib), [97, 129, 129, 129]);
     }
 
     #[test]

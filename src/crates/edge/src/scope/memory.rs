@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distribkv_base::node_memory::{MemoryClaim, NodeMemory, Use};
+use distribkv_base::node_memory::NodeMemory;
 use distribkv_env::metrics::{Metric, Readings};
 
 use super::options::EdgeOptions;
@@ -16,9 +16,6 @@ pub(crate) const MEMORY_PER_WEIGHT: usize = 3;
 /// The pool of large answers, as a multiple of the largest one. A connection gets three quarters of a pool.
 const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
 
-/// The measured memory of a unary call that waits for its client, beyond its bytes in flight.
-const WAITING_CALL_BYTES: usize = 12 << 10;
-
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
 pub struct ClientMemory {
@@ -27,6 +24,7 @@ pub struct ClientMemory {
     pub(crate) long_calls: Pool,
     /// The part of `long_calls` that waits for keys may take. They allocate from both.
     pub(crate) key_waits: Pool,
+    pub(crate) tasks: Pool,
     pub(crate) snapshots: Arc<SnapshotTurns>,
     pub(crate) rate_limiters: Arc<RateLimiters>,
 }
@@ -37,8 +35,9 @@ impl ClientMemory {
             node_memory: node_memory.clone(),
             answers: Pool::new(answer_bytes, node_memory),
             long_calls: Pool::new(long_call_bytes, node_memory),
-            // The node must not count these bytes twice.
+            // The node must not count the bytes of these two pools twice.
             key_waits: Pool::new(long_call_bytes / 4 * 3, &NodeMemory::default()),
+            tasks: Pool::new(node_memory.plan().tasks, &NodeMemory::default()),
             snapshots: Arc::default(),
             rate_limiters: Arc::default(),
         }
@@ -68,13 +67,6 @@ impl ClientMemory {
         watches.window_bytes_max = watches.window_bytes_max.min(watches.event_bytes_max / 4);
         watches.cache_bytes_max = watches.cache_bytes_max.min(watches.event_bytes_max / 4);
         options
-    }
-
-    /// Counts a unary call while it waits for its client.
-    pub(crate) fn claim_waiting_call(&self) -> MemoryClaim {
-        let claim = self.node_memory.claim(Use::Clients);
-        claim.set(WAITING_CALL_BYTES);
-        claim
     }
 
     /// Adds the pools to a scrape. Only one core may do so, because the values of all cores are added up.

@@ -48,7 +48,7 @@ use crate::access::{Access, Caller, NodeAccess};
 use crate::grpc::Status;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::EdgeLimits;
-use crate::limits::budget::{Budget, CoreBudget};
+use crate::limits::budget::{Budget, CoreBudget, TaskMemory};
 use crate::limits::pool::{Allocation, Holder, Pool};
 use crate::scope::memory::ClientMemory;
 use binding::{Binding, Choice};
@@ -263,6 +263,12 @@ impl<E: Env, S: Store> Scope<E, S> {
     /// An empty allocation in the pool of long-lived calls and watchers.
     pub(crate) fn long_call_memory(&self, budget: &Budget, caller: &Caller) -> Allocation {
         self.allocation(&self.memory().long_calls, budget, caller)
+    }
+
+    /// Counts the task of a call before it is spawned. `None`: there is no memory for it.
+    #[inline]
+    pub(crate) fn try_start_task(&self, budget: &Budget, caller: &Caller) -> Option<TaskMemory> {
+        budget.try_start_task(|| self.allocation(&self.memory().tasks, budget, caller))
     }
 
     /// Counts a refused client, and logs the reason if a log line is due.

@@ -134,7 +134,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         match converted.and_then(|body| wire.begin_call(accepted.method, &accepted.caller).map(|()| body)) {
             Ok((frames, reserved)) => edge.env().spawn(async move {
                 accepted.messages.set_body(frames);
-                stream::serve(&dispatcher, &budget, Opened::Admitted(accepted)).await;
+                stream::serve(&dispatcher, &budget, Opened::Admitted(accepted), None).await;
                 drop(reserved);
             }),
             Err(status) => accepted.reply.fail(edge, &status),
