@@ -14,6 +14,7 @@
 //! - Only a directory that was founded alone, was not restored and has never had other members is stopped.
 //! - A greeting counts only on a connection that the settings for links admit. The node cannot know the hosts
 //!   of the members, so TLS checks all but the host. Such a connection can do nothing else.
+//! - During the wait, the node answers not even a stale read.
 //! - A stop changes no data, and the catalog of the greeting is never adopted.
 
 use std::fs::{self, File};
@@ -46,6 +47,15 @@ const WAIT_VARIABLE: &str = "DISTRIBKV_FOUNDING_WAIT_MS";
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 /// While a host is down, a member's attempt goes on for this long after its last SYN, by default.
 const SILENT_ATTEMPT_TIME: Duration = Duration::from_secs(2);
+
+/// The wait of a new directory, if a variable sets it.
+pub fn wait_of_variable() -> Result<Option<Duration>, Exit> {
+    let Some(text) = std::env::var(WAIT_VARIABLE).ok().filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let invalid = |_| Exit::Usage(format!("{WAIT_VARIABLE}: use a number of milliseconds"));
+    Ok(Some(Duration::from_millis(text.parse::<u32>().map_err(invalid)?.into())))
+}
 
 /// Whether a greeting may stop the node of a directory. `catalog` is the stored one.
 pub(super) fn may_stop(identity: &Identity, catalog: Option<&Catalog>) -> bool {
@@ -97,11 +107,7 @@ pub(super) struct LoneFounder {
 impl LoneFounder {
     /// Blocks.
     pub(super) fn new(store: PathBuf, address: &str, tls: NodeTls) -> Result<Self, Exit> {
-        let invalid = |_| Exit::Usage(format!("{WAIT_VARIABLE}: use a number of milliseconds"));
-        let wait = match std::env::var(WAIT_VARIABLE).ok().filter(|text| !text.is_empty()) {
-            Some(text) => Duration::from_millis(text.parse::<u32>().map_err(invalid)?.into()),
-            None => default_wait(address),
-        };
+        let wait = wait_of_variable()?.unwrap_or_else(|| default_wait(address));
         let wait = (!store.join(RESUMED).exists()).then_some(wait);
         Ok(Self { store, address: address.into(), tls, wait, ..Self::default() })
     }
@@ -123,9 +129,13 @@ impl LoneFounder {
         self.tls.set_accepts_any_host(may_stop);
     }
 
+    pub(super) fn may_stop(&self) -> bool {
+        self.may_stop.load(Ordering::SeqCst)
+    }
+
     /// Gives the members of an existing cluster the time to connect. Never returns after a stop.
     pub(super) async fn wait(&self, env: &impl Env) {
-        if let Some(wait) = self.wait.filter(|_| self.may_stop.load(Ordering::SeqCst)) {
+        if let Some(wait) = self.wait.filter(|_| self.may_stop()) {
             env.sleep(wait).await;
         }
         if self.is_stopped() {
@@ -142,7 +152,7 @@ impl LoneFounder {
     pub(super) fn greeted(&self, own: &Identity, greeting: &Greeting) -> Option<String> {
         let Greeting { to, catalog } = greeting;
         let is_founded_alike = catalog.cluster() == own.cluster;
-        let member = catalog.member(*to).filter(|_| self.may_stop.load(Ordering::SeqCst))?;
+        let member = catalog.member(*to).filter(|_| self.may_stop())?;
         // A cluster with another id counts only if its member has run here: it may have a mistyped address.
         let is_listed = match are_same(&member.started_address(), &self.address) {
             true => is_founded_alike || catalog.has_started(member),

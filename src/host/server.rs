@@ -486,7 +486,14 @@ impl ServingCore {
                 password,
             ));
         }
-        poller.start(self.shared.options.new_root_password.clone());
+        let (shared, mesh) = (Arc::clone(&self.shared), self.node.mesh.clone());
+        self.env.spawn(async move {
+            // A node without a policy serves no key, so a new lone founder answers no stale read yet.
+            while shared.node.lone.may_stop() && !mesh.is_entitled() {
+                poller.env.sleep(Duration::from_millis(5)).await;
+            }
+            poller.start(shared.options.new_root_password.clone());
+        });
     }
 
     fn links(&self) -> Links<RingEnv> {

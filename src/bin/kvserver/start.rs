@@ -105,16 +105,18 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
     }
 }
 
-/// Prints the plan and the settings. It locks, binds and changes nothing, so a node may run meanwhile.
+/// Prints the plan and the settings. It locks and changes nothing, so a node may run meanwhile.
 pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     let (sources, given, _) = read_settings(args)?;
     logging::start(&given.settings)?;
     let directory = Directory::peek(&Directory::store_of(&given), sources.wal_dir());
     let checked = || {
         placements(&given.settings)?;
+        lone::wait_of_variable()?;
         check_writable(&directory.store)?;
         sources.check_directory(&directory).map_err(Exit::Usage)?;
         let (plan, _) = check(&given, &directory)?;
+        in_place::check_ports(&plan.setup, &directory)?;
         // Without its generated certificate, the node cannot ask.
         match (&plan.step, tls::load(&plan.setup, &directory, Generated::ForPeers)) {
             (Step::Ask(_), Ok(tls)) => ask(&given, &directory, &tls, false),

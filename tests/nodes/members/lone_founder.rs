@@ -1,12 +1,22 @@
 //! The only founder of a cluster loses its disk, and starts with its usual flags.
 
-use crate::processes::{Cluster, FOUNDING_WAIT, QUICK_FLAGS};
+use std::time::Duration;
+
+use distribkv::wire::etcdserverpb::RangeRequest;
+
+use crate::processes::{Cluster, FOUNDING_WAIT, QUICK_FLAGS, etcd};
 
 /// Node 2 lists node 1, which is stopped and wiped.
 async fn grow_and_wipe(cluster: &mut Cluster) {
     cluster.add("").await;
     cluster.members("--wait").await;
     cluster.wipe(1);
+}
+
+fn start_waiting(cluster: &mut Cluster) {
+    let mut command = cluster.command(1);
+    command.env(FOUNDING_WAIT, "600000");
+    cluster.launch(1, command);
 }
 
 async fn assert_stops(cluster: &mut Cluster) -> String {
@@ -19,13 +29,22 @@ async fn assert_stops(cluster: &mut Cluster) -> String {
 async fn it_stops_before_it_serves_although_it_knows_no_host_of_a_certificate() {
     let mut cluster = Cluster::elastic_with_tls(1, &QUICK_FLAGS).await;
     grow_and_wipe(&mut cluster).await;
-    let mut command = cluster.command(1);
-    command.env(FOUNDING_WAIT, "600000");
-    cluster.launch(1, command);
+    start_waiting(&mut cluster);
     assert!(!assert_stops(&mut cluster).await.contains("kvserver ready"));
     cluster.kill(2);
     cluster.start(1);
     assert_stops(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn it_answers_no_stale_read_while_it_waits() {
+    let mut cluster = Cluster::new(1, &QUICK_FLAGS);
+    start_waiting(&mut cluster);
+    cluster.node(1).process().wait_for_line("kvserver waiting").await;
+    let read = RangeRequest { serializable: true, ..etcd::get("key") };
+    let mut request = tonic::Request::new(read);
+    request.set_timeout(Duration::from_secs(1));
+    etcd::kv(cluster.node(1)).range(request).await.expect_err("the key may exist in the real cluster");
 }
 
 #[tokio::test]
