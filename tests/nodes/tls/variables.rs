@@ -67,18 +67,18 @@ async fn a_node_does_not_start_without_a_protection_that_a_variable_asks_for() {
 }
 
 #[tokio::test]
-async fn kvctl_warns_if_only_etcdctl_would_use_tls() {
+async fn kvctl_sends_no_password_if_only_etcdctl_would_use_tls() {
     let pki = Pki::new();
     let cluster = pki.cluster(1, "").await;
-    for (variable, scheme, is_warned) in [
+    for (variable, scheme, is_refused) in [
         ("ETCDCTL_CACERT=ca.crt", "", true),
         ("ETCDCTL_ENDPOINTS=https://127.0.0.1:1", "", true),
         ("ETCDCTL_CACERT=ca.crt", "http://", false),
         ("ETCDCTL_API=3", "", false),
     ] {
-        let flags = format!("--endpoints {scheme}{} put a b", cluster.node(1).address);
+        let flags = format!("--endpoints {scheme}{} --user ann:secret put a b", cluster.node(1).address);
         let exit = pki.spawn(with_variables(Command::new(KVCTL), variable), &flags).wait_for_exit().await;
-        assert_exit(&exit, 0, "");
-        assert_eq!(exit.output.contains("connecting in plain text"), is_warned, "{variable}: {exit:?}");
+        let (code, text) = if is_refused { (2, "would be sent in plain text") } else { (0, "") };
+        assert_exit(&exit, code, text);
     }
 }

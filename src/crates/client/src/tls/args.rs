@@ -38,18 +38,20 @@ impl TlsArgs {
         self.or(Self { cacert: variable("CACERT"), cert: variable("CERT"), key: variable("KEY") })
     }
 
-    /// The warning for a client that uses plain text although a variable of etcdctl asks for TLS. These
-    /// variables are not followed, because they may describe another cluster.
-    #[must_use]
-    pub fn plain_text_warning(&self, scheme: Option<Scheme>) -> Option<String> {
+    /// Refuses a login in plain text while a variable of etcdctl asks for TLS. These variables are not
+    /// followed, because they may describe another cluster.
+    pub fn check_login(&self, scheme: Option<Scheme>) -> Result<(), String> {
         let value = |name: &str| std::env::var_os(name).unwrap_or_default();
         let mut names = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter();
         let of_endpoints =
             Some("ETCDCTL_ENDPOINTS").filter(|name| value(name).to_string_lossy().contains("https://"));
-        let name = names.find(|name| !value(name).is_empty()).or(of_endpoints)?;
-        (scheme.is_none() && self.files() == Files::default()).then(|| {
-            format!("connecting in plain text: {name} is only for etcdctl; use --cacert for TLS, or http://")
-        })
+        match names.find(|name| !value(name).is_empty()).or(of_endpoints) {
+            Some(name) if scheme.is_none() && self.files() == Files::default() => Err(format!(
+                "the password would be sent in plain text, because {name} is only for etcdctl; use --cacert \
+                 for TLS, or http:// in --endpoints"
+            )),
+            _ => Ok(()),
+        }
     }
 
     fn files(&self) -> Files {

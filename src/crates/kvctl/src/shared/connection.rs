@@ -10,7 +10,7 @@ use distribkv_client::{Clerk, Credentials, Options, Security};
 use super::context::Context;
 use super::failure::Failure;
 use super::forwards;
-use super::print::{Format, note};
+use super::print::Format;
 use super::values;
 use super::values::{KEYSPACE_VARIABLE, KeyspaceName};
 
@@ -79,13 +79,14 @@ impl GlobalArgs {
     pub fn connect(self, keyspace: KeyspaceName, options: Options) -> Result<Context, Failure> {
         let endpoints = endpoints(self.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
         let tls = self.tls.or_variables("KVCTL");
-        if let Some(warning) = tls.plain_text_warning(endpoints.scheme) {
-            note(warning);
+        let user = self.user.or_else(|| std::env::var("KVCTL_USER").ok().filter(|user| !user.is_empty()));
+        if user.is_some() {
+            tls.check_login(endpoints.scheme).map_err(Failure::usage)?;
         }
         let anonymous_tls = tls.cert.is_some().then(|| Files { ca: tls.cacert.clone(), ..Files::default() });
         let tls = tls.load(endpoints.scheme).map_err(Failure::usage)?;
         let has_tls = tls.is_some();
-        let mut security = Security::default().with_tls(tls).with_credentials(credentials(self.user)?);
+        let mut security = Security::default().with_tls(tls).with_credentials(credentials(user)?);
         let of_variable = std::env::var(CONNECT_TO_VARIABLE).unwrap_or_default();
         security = forwards::add(security, CONNECT_TO_VARIABLE, &[of_variable])?;
         security = forwards::add(security, "--connect-to", &self.connect_to)?;
@@ -127,11 +128,8 @@ fn endpoints(flag: Option<Vec<String>>, variable: Option<OsString>) -> Result<ad
     address::parse_endpoints(&texts).map_err(|fault| Failure::usage(format!("{setting} {fault}")))
 }
 
-/// The credentials of the flag, or else of the environment.
-fn credentials(flag: Option<String>) -> Result<Option<Credentials>, Failure> {
-    let Some(user) = flag.or_else(|| std::env::var("KVCTL_USER").ok().filter(|user| !user.is_empty())) else {
-        return Ok(None);
-    };
+fn credentials(user: Option<String>) -> Result<Option<Credentials>, Failure> {
+    let Some(user) = user else { return Ok(None) };
     let (name, password) = password::of_user(&user, "KVCTL_PASSWORD").map_err(Failure::usage)?;
     Ok(Some(Credentials::new(name, password)))
 }
