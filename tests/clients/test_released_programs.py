@@ -14,7 +14,7 @@ from processes import run
 from releases import COMMITS
 
 # The number of each release's own cases for its programs in Go and Python.
-CASES = {"0.5.0": 8, "0.6.0": 10}
+CASES = {"0.5.0": 8, "0.6.0": 10, "0.7.0": 10}
 # These commands may have to compile much.
 LONG_SECONDS = 1800
 RUST_FRAGMENTS = """
