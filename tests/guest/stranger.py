@@ -43,6 +43,9 @@ RANGE = """--data '{"key": "AA==", "range_end": "AA=="}'"""
 SCHEMES = {"http": "", "https": "--cacert /etc/distribkv/ca.crt"}
 # kvctl's exit codes for a refusal, and for a request that no node has executed.
 NOT_EXECUTED = {2, 3}
+# kvctl repeats some refused calls until its timeout, so the first one is short. On a busy host it may end
+# before the handshake does.
+TIMEOUTS = ["15s", "60s", "180s"]
 
 
 class Stranger:
@@ -58,9 +61,9 @@ class Stranger:
         remote = [it for it in addresses if not it.startswith(("127.", "[::1]"))]
         return sorted({int(it.rpartition(":")[2]) for it in remote})
 
-    def call_all(self, url: str, flags: str) -> list[Result]:
-        """Runs all CALLS at once, because kvctl repeats some refused ones until its timeout."""
-        kvctl = f"ip netns exec kv9 kvctl --endpoints {url} {flags} --timeout 15s"
+    def call_all(self, url: str, flags: str, timeout: str) -> list[Result]:
+        """Runs all CALLS at once, because each may take the whole timeout."""
+        kvctl = f"ip netns exec kv9 kvctl --endpoints {url} {flags} --timeout {timeout}"
         jobs = [f"({kvctl} {call} && echo 0 || echo $?) &>/run/call-{at} &" for at, call in enumerate(CALLS)]
         outputs = self.guest.run(f"{' '.join(jobs)} wait; tail -n 50 /run/call-*")
         parts = [part.strip().rpartition("\n") for part in re.split(r"==> .* <==", outputs)[1:]]
@@ -72,17 +75,23 @@ class Stranger:
         curl = f"curl {flags} '{url}/{PATHS}' --next {flags} {RANGE} {url}/v3/kv/range"
         return self.attempt(f"{curl} | grep -aE '{SECRET}|\"kvs\"'").output
 
+    def assert_calls_fail(self, url: str, flags: str, refusal: str) -> None:
+        for timeout in TIMEOUTS:
+            results = self.call_all(url, flags, timeout)
+            assert {it.code for it in results} <= NOT_EXECUTED, url
+            assert not [it for it in results if SECRET in it.output], url
+            others = [it for it in results if not re.search(refusal, it.output)]
+            if not any("no answer in time" in it.output for it in others):
+                break
+        assert others == [], url
+
     def assert_gets_nothing(self, ports: list[int], refusal: str = "") -> None:
         """`refusal` matches the answers of the node's port, which shows that the calls have arrived."""
         assert self.ports() == ports
         for port in ports:
             for scheme, flags in SCHEMES.items():
                 url = f"{scheme}://kv1.example:{port}"
-                results = self.call_all(url, flags)
-                assert {it.code for it in results} <= NOT_EXECUTED, url
-                if (scheme, port) == ("https", 10001):
-                    assert all(re.search(refusal, it.output) for it in results), url
-                assert not [it for it in results if SECRET in it.output], url
+                self.assert_calls_fail(url, flags, refusal if (scheme, port) == ("https", 10001) else "")
                 assert self.leaks_of_pages(url, flags) == "", url
 
     def assert_gets_no_link(self) -> None:

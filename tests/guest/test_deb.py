@@ -77,7 +77,10 @@ def test_an_installation_starts_nothing_and_its_unit_works(guest: Guest) -> None
 def test_a_refused_upgrade_names_the_remedy_and_keeps_a_server_that_starts(guest: Guest) -> None:
     for command in PLANTING:
         guest.run(f"{PLAIN_KVCTL} {command}")
+    # The stranger's attempts succeed while the node is open.
     assert SECRET in Stranger(guest).attempt(f"{PLAIN_KVCTL} scan").output
+    leaks = Stranger(guest).leaks_of_pages("http://kv1.example:10001", "")
+    assert f"{SECRET}-tenant" in leaks and '"kvs"' in leaks
     process, earlier = main_process(guest), running_version(guest)
     refused = guest.attempt(INSTALL_DEB)
     assert refused.code != 0 and main_process(guest) == process
