@@ -134,9 +134,10 @@ def test_the_node_and_the_archiver_return_after_a_reboot(hosts: Hosts) -> None:
     hosts.start_stand_in(2)
     hosts.check(Step("the admin host", "kvctl get orders/1  # repeat", "paid"))
     hosts.check(Step("the admin host", "kvctl --keyspace etcd put orders/2 paid  # repeat", "ok ..."))
+    # The planted key has revision 2.
     hosts.guest.wait_until(
         "kvctl archive verify /var/lib/distribkv-archive --encryption-key-file /etc/distribkv/encryption-key.txt"
-        " | grep 'up to revision [2-9]'"
+        " | grep 'archive/etcd/.* up to revision [3-9]'"
     )
 
 
