@@ -116,6 +116,10 @@ impl NodeAccess {
                 NodePolicy::Known(own) if own.written_at >= read.written_at => (own, false),
                 _ => (read, true),
             };
+            if newest.policy.is_enabled() {
+                // Calls that wait for the policy start now, and must not find the node waiting for root.
+                self.end_wait_for_root();
+            }
             let is_proven =
                 consistency == Consistency::Linearizable || newest.written_at == Revision(0) || self.is_off();
             let is_off = match newest.policy.mode {
@@ -248,5 +252,21 @@ impl NodeAccess {
             Account::find(enforced, login.keyspace, login)?
         };
         Ok((account, enforced.secret.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_for_root_ends_with_the_first_policy_that_is_on() {
+        let node = NodeAccess::new(Duration::from_secs(1));
+        node.expect_root();
+        for (revision, mode) in (1..).zip([Mode::Off, Mode::Enabling, Mode::On]) {
+            let policy = Arc::new(Policy { mode, ..Policy::default() });
+            node.learn(&Stored { policy, written_at: Revision(revision) }, Consistency::Stale);
+            assert_eq!(node.awaits_root(), mode != Mode::On);
+        }
     }
 }
