@@ -55,11 +55,12 @@ async fn certificates_of_several_calls_serve_one_cluster() {
 #[tokio::test]
 async fn a_refusal_writes_nothing_and_a_renewal_only_the_named_files() {
     let pki = Pki::new();
-    assert_exit(&pki.run(KVCTL, &format!("{CREATE} --node a --client root")).await, 0, "");
+    assert_exit(&pki.run(KVCTL, &format!("{CREATE} --node a,0::1 --client root")).await, 0, "");
     let before = files_below(pki.dir.path());
     for (flags, reason) in [
         ("--client root", "--renew replaces it"),
         ("--node A,b", "--renew replaces it"),
+        ("--node a,b --renew", "also names ::1"),
         ("--node b --node b,c", "written twice"),
         ("--node ca.key --renew", "written twice"),
         ("--node root.key --renew", "not a directory"),
@@ -87,6 +88,7 @@ async fn a_refusal_writes_nothing_and_a_renewal_only_the_named_files() {
         Vec::from_iter(changed.into_keys()),
         ["certs/root.crt", "certs/root.key"].map(|it| pki.dir.path().join(it))
     );
+    assert_exit(&pki.run(KVCTL, &format!("{CREATE} --node a,b,0::1 --renew")).await, 0, "");
 }
 
 #[tokio::test]

@@ -56,6 +56,18 @@ impl Subject<'_> {
     }
 }
 
+/// A host that the certificate in this file names, and `hosts` lacks. `None` also for an invalid file.
+#[doc(hidden)]
+#[must_use]
+pub fn dropped_host(cert: &Path, hosts: &[String]) -> Option<String> {
+    let der = pem::certificates(&fs::read(cert).ok()?).ok()?;
+    let names = Certificate::parse(der.first()?).ok()?.alt_names;
+    let plain =
+        |host: &str| host.parse::<IpAddr>().map_or_else(|_| host.to_ascii_lowercase(), |it| it.to_string());
+    let mut named = names.iter().filter_map(|name| Some(plain(name.split_once(':')?.1)));
+    named.find(|name| hosts.iter().all(|host| plain(host) != *name))
+}
+
 /// A certificate and its key, in PEM.
 pub struct Issued {
     /// The certificate.

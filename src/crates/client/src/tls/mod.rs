@@ -46,7 +46,7 @@ mod workers;
 #[cfg(feature = "clap")]
 pub use args::TlsArgs;
 #[cfg(any(test, feature = "authority"))]
-pub use authority::{Authority, Issued, Subject};
+pub use authority::{Authority, Issued, Subject, dropped_host};
 pub use client::ClientTls;
 pub(crate) use client::Opening;
 pub use error::TlsError;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use distribkv_archive::time::Time;
 use distribkv_base::input::path;
-use distribkv_client::tls::{Authority, Subject};
+use distribkv_client::tls::{Authority, Subject, dropped_host};
 use serde_json::json;
 
 use crate::shared::failure::Failure;
@@ -204,6 +204,13 @@ fn refuse_existing_files(holder: &Holder, args: &CreateArgs) -> Result<(), Failu
         if exists(&file) && !args.renew {
             return Err(Failure::refused(&format!("{} exists; --renew replaces it", file.display())));
         }
+    }
+    let [cert, _] = holder.files(&args.dir);
+    if let Some(host) = dropped_host(&cert, &holder.hosts) {
+        let cert = cert.display();
+        return Err(Failure::refused(&format!(
+            "{cert} also names {host}: add it to --node, or delete the file"
+        )));
     }
     Ok(())
 }
