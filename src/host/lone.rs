@@ -76,10 +76,11 @@ pub(super) fn exit(store: &Path, address: &str, members: &str) -> Exit {
     };
     let text = format!(
         "data directory {} has a cluster of its own, but another cluster lists this node as a member: the \
-         node has probably lost its directory. It stays stopped, and keeps its data. To return to that \
-         cluster, move the directory away, and start the node once with {flags} and `--recover --join \
-         {members}`. If that cluster is a leftover, start the node once with --serve-alone \
-         (tuning/recovery/lone-founder.md)",
+         node has probably lost its directory. It stays stopped, and keeps its data. If the earlier \
+         directory still exists, as on a disk that is not mounted, put it back. Otherwise, if the other \
+         members have a quorum, move this directory away, and start the node once with {flags} and \
+         `--recover --join {members}`. If that cluster is a leftover, start the node once with \
+         --serve-alone (tuning/recovery/lone-founder.md)",
         store.display()
     );
     Exit::Message { code: code::LISTED_ELSEWHERE, text }

@@ -65,6 +65,7 @@ const AFTER_HELP: &str = "Exit codes:
   19  refused by other nodes: different cluster, settings or id
   20  refused by other nodes: different data directory, or an older copy of it
   21  `kvserver tune`: this host does not meet a requirement
+  22  the data directory has a cluster of its own, but another cluster lists this node
 
 These settings must be the same on all nodes: --peers, --shards, --cluster-name, lease_reads. Shards and \
 name are fixed when the cluster is created, and `kvctl member` changes its nodes. Timeouts change by a \
