@@ -209,7 +209,7 @@ impl<E: Env> PolicyPoller<E> {
         match (old.policy.is_enabled(), new.policy.is_enabled()) {
             (false, true) if !self.has_peer_authentication => tracing::warn!(
                 "access control is on, but links between nodes are not authenticated: a client can bypass \
-                 it by connecting as a node; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+                 it by connecting as a node; require TLS between the nodes (tuning/tls/running-cluster.md)"
             ),
             (false, true) => tracing::info!("access control is on"),
             (true, false) => tracing::warn!("access control is off"),

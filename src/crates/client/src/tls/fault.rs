@@ -41,7 +41,10 @@ impl Fix {
             Holder::Client => "extendedKeyUsage=clientAuth",
             Holder::Node => "subjectAltName=DNS:HOST,IP:ADDRESS",
         };
-        format!("; {first}issue a new certificate with `{ISSUE} -addext {extension}`")
+        format!(
+            "; use kvctl cert create, or for your own CA {first}issue a new certificate with `{ISSUE} \
+             -addext {extension}`"
+        )
     }
 }
 

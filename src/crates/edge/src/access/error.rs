@@ -54,7 +54,8 @@ impl From<AccessError> for Status {
         let (code, text) = match error {
             AccessError::UnknownPolicy => {
                 let text = "this node is recovering: it lacks the users and roles, and waits for the leader \
-                            of the system group; see its /readyz, or use another node";
+                            of the system group, or for all members if it turns access control on; see its \
+                            log, or use another node";
                 return Self::new(Code::Unavailable, Reason::Damaged, text);
             }
             AccessError::Failed(failure) => return Self::of_failure(&failure),

@@ -63,7 +63,8 @@ fn of_refusal(refusal: Refusal) -> Status {
         Refusal::EmptyRange => (InvalidArgument, "the range of the permission contains no key"),
         Refusal::NoRootLogin => (
             FailedPrecondition,
-            "root could not log in: set its password, or use a client certificate with the common name root",
+            "root could not log in: set its password, or use a client certificate with the common name root \
+             at a node with --client-cert-auth",
         ),
         Refusal::NameOfOperator => (
             FailedPrecondition,

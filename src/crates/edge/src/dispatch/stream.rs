@@ -262,7 +262,7 @@ fn check<E: Env, S: Store>(
         tenant.meter.work.borrow_mut().calls += 1;
         if !method.is_for_any_keyspace() {
             // The caller has not logged in yet, so the text omits the name of the keyspace.
-            let text = format!("{WHOLE_CLUSTER}, but this connection only one keyspace");
+            let text = format!("{WHOLE_CLUSTER}, but this connection only one keyspace; name the keyspace");
             return Err(HeaderError::Grpc(etcd_error::etcd(Code::PermissionDenied, &text)));
         }
     }

@@ -115,7 +115,8 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self::Call(error.to_string(), error)
+        let advice = if error.is_login_missing() { "; log in with --user" } else { "" };
+        Self::Call(format!("{error}{advice}"), error)
     }
 }
 
