@@ -15,9 +15,6 @@ PACKAGES = (
     "age,ca-certificates,cryptsetup,curl,iproute2"
 )
 AGENT_UNIT = """\
-[Unit]
-Wants=dev-virtio\\x2dports-commands.device
-After=dev-virtio\\x2dports-commands.device
 [Service]
 ExecStart=/usr/local/bin/agent.sh
 """
