@@ -183,6 +183,15 @@ check_writer() {
   kvctl delete --prefix http
 }
 
+# is_stranger_refused ARGUMENTS: exits if kvctl is served. A timeout without a cause does not count as a refusal.
+is_stranger_refused() {
+  local output status=0
+  output=$(kube exec stranger -- kvctl --cacert /tls/ca.crt --timeout 1s "$@" 2>&1) || status=$?
+  # The status 1 is an answer too: the key does not exist.
+  ((status > 1)) || fail "a stranger is served: $*: $output"
+  [[ $output =~ requires\ (TLS|a\ client\ certificate)|serves\ only\ metrics|transport\ error ]]
+}
+
 # A pod without credentials gets no key, name or change from any port, even if it knows the CA.
 check_stranger() {
   local host=distribkv-0.distribkv-members.$namespace.svc port scheme command path
@@ -194,8 +203,7 @@ check_stranger() {
     for scheme in http https; do
       for command in 'get key-1' 'put key-1 changed' 'keyspace list'; do
         # shellcheck disable=SC2086 # A command is a list of words.
-        ! kube exec stranger -- kvctl --endpoints "$scheme://$host:$port" --cacert /tls/ca.crt --timeout 1s $command \
-          2>/dev/null || fail "$scheme://$host:$port serves a stranger: $command"
+        wait_until is_stranger_refused --endpoints "$scheme://$host:$port" $command
       done
     done
     for path in status.json metrics metrics/keyspaces; do
