@@ -217,7 +217,7 @@ async fn refused_clients_and_the_log_name_the_cause() {
         ("--cacert other-ca.crt", "not signed by a CA in other-ca.crt", "refused the certificate node.crt"),
         ("--cacert ca.crt --cert other.crt --key other.key", "other.crt: it does not", "by a CA in ca.crt"),
     ] {
-        for command in ["put a b", "get a", "status", "--keyspace etcd put a b"] {
+        for command in ["put a b", "get a", "status", "--keyspace etcd put a b", "user list"] {
             assert_exit(&pki.run(KVCTL, &format!("{kvctl} {flags} {command}")).await, 3, at_client);
         }
         assert!(node.process().wait_for_line(at_node).await.contains("127.0.0.1"));

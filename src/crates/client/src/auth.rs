@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use crate::clerk::Clerk;
-use crate::error::{Cause, Error};
+use crate::error::{Cause, Error, FailedAttempt};
 use crate::gate::Scope;
 use crate::login::UserChannel;
 use crate::nodes::{error_of_status, in_time, invalid_endpoint};
@@ -65,8 +65,9 @@ impl Clerk {
             // An unknown name fails here, instead of at the deadline.
             self.keyspace().reach().await?;
         }
-        let mut failure = Error::TryAgain { last: None };
-        for address in self.endpoints.iter().cycle().take_while(|_| Instant::now() < deadline) {
+        let (mut failure, mut has_reached) = (Error::TryAgain { last: None }, false);
+        let turns = self.endpoints.iter().cycle().take_while(|_| Instant::now() < deadline);
+        for (turn, address) in turns.enumerate() {
             let found = self.channels.with_link(address, Scope::Cluster, None);
             let (channel, link) = found.map_err(|fault| invalid_endpoint(address, &fault))?;
             let left = || deadline - Instant::now();
@@ -77,6 +78,12 @@ impl Clerk {
             match outcome {
                 Err(error @ Error::TryAgain { .. }) => failure = error,
                 outcome => return outcome.map(Response::into_inner),
+            }
+            has_reached |= failure.last().is_some_and(|last| last.cause != Cause::Unreached);
+            let is_mismatch = failure.last().is_some_and(FailedAttempt::is_tls_mismatch);
+            // Each endpoint is down, or has other TLS settings.
+            if is_mismatch && turn >= self.endpoints.len() && !has_reached {
+                break;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
