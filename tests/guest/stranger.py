@@ -45,7 +45,8 @@ SCHEMES = {"http": "", "https": "--cacert /etc/distribkv/ca.crt"}
 NOT_EXECUTED = {2, 3}
 # kvctl repeats some refused calls until its timeout, so the first one is short. On a busy host it may end
 # before the handshake does.
-TIMEOUTS = ["15s", "60s", "180s"]
+LONE_TIMEOUTS = ["15s", "60s", "180s"]
+LATE = "no answer in time|timed out"
 
 
 class Stranger:
@@ -61,9 +62,9 @@ class Stranger:
         remote = [it for it in addresses if not it.startswith(("127.", "[::1]"))]
         return sorted({int(it.rpartition(":")[2]) for it in remote})
 
-    def call_all(self, url: str, flags: str, timeout: str) -> list[Result]:
+    def call_all(self, url: str, flags: str) -> list[Result]:
         """Runs all CALLS at once, because each may take the whole timeout."""
-        kvctl = f"ip netns exec kv9 kvctl --endpoints {url} {flags} --timeout {timeout}"
+        kvctl = f"ip netns exec kv9 kvctl --endpoints {url} {flags} --timeout 15s"
         jobs = [f"({kvctl} {call} && echo 0 || echo $?) &>/run/call-{at} &" for at, call in enumerate(CALLS)]
         outputs = self.guest.run(f"{' '.join(jobs)} wait; tail -n 50 /run/call-*")
         parts = [part.strip().rpartition("\n") for part in re.split(r"==> .* <==", outputs)[1:]]
@@ -76,14 +77,15 @@ class Stranger:
         return self.attempt(f"{curl} | grep -aE '{SECRET}|\"kvs\"'").output
 
     def assert_calls_fail(self, url: str, flags: str, refusal: str) -> None:
-        for timeout in TIMEOUTS:
-            results = self.call_all(url, flags, timeout)
-            assert {it.code for it in results} <= NOT_EXECUTED, url
-            assert not [it for it in results if SECRET in it.output], url
-            others = [it for it in results if not re.search(refusal, it.output)]
-            if not any("no answer in time" in it.output for it in others):
-                break
-        assert others == [], url
+        for call, first in zip(CALLS, self.call_all(url, flags), strict=True):
+            results = [first]
+            # Six handshakes at once can outlast the timeout in an emulated guest.
+            for timeout in LONE_TIMEOUTS:
+                if not re.search(refusal, results[-1].output) and re.search(LATE, results[-1].output):
+                    kvctl = f"kvctl --endpoints {url} {flags} --timeout {timeout}"
+                    results.append(self.attempt(f"{kvctl} {call}"))
+            assert all(it.code in NOT_EXECUTED and SECRET not in it.output for it in results), (url, results)
+            assert re.search(refusal, results[-1].output), (url, results)
 
     def assert_gets_nothing(self, ports: list[int], refusal: str = "") -> None:
         """`refusal` matches the answers of the node's port, which shows that the calls have arrived."""
