@@ -131,7 +131,7 @@ impl Upgrade {
         }
         for (name, (revision, keys)) in self.points.iter().flat_map(|it| KEYSPACES.into_iter().zip(it)) {
             let point = format!("--from-keyspace {name} --to-revision {revision}");
-            self.kvctl(&format!("keyspace restore copy archive --replace --yes {point}"));
+            self.kvctl(&format!("keyspace restore copy archive --replace --yes --allow-public {point}"));
             assert_eq!(&self.state("copy").1, keys, "{point}");
         }
     }
@@ -157,7 +157,8 @@ fn an_earlier_archive_restores() {
     let mut upgrade = Upgrade::start();
     upgrade.destroy_and_restore_nodes();
     // Such an archive has no catalog.
-    upgrade.kvctl("keyspace restore blue archive");
+    upgrade.site.kvctl("keyspace restore blue archive", 2, "may have had access control");
+    upgrade.kvctl("keyspace restore blue archive --allow-public");
     upgrade.assert_points();
 }
 
