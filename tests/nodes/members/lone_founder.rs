@@ -1,10 +1,6 @@
 //! The only founder of a cluster loses its disk, and starts with its usual flags.
 
-use std::time::Duration;
-
-use distribkv::wire::etcdserverpb::RangeRequest;
-
-use crate::processes::{Cluster, FOUNDING_WAIT, QUICK_FLAGS, etcd};
+use crate::processes::{Cluster, FOUNDING_WAIT, KVCTL, Process, QUICK_FLAGS};
 
 /// Node 2 lists node 1, which is stopped and wiped.
 async fn grow_and_wipe(cluster: &mut Cluster) {
@@ -41,10 +37,11 @@ async fn it_answers_no_stale_read_while_it_waits() {
     let mut cluster = Cluster::new(1, &QUICK_FLAGS);
     start_waiting(&mut cluster);
     cluster.node(1).process().wait_for_line("kvserver waiting").await;
-    let read = RangeRequest { serializable: true, ..etcd::get("key") };
-    let mut request = tonic::Request::new(read);
-    request.set_timeout(Duration::from_secs(1));
-    etcd::kv(cluster.node(1)).range(request).await.expect_err("the key may exist in the real cluster");
+    // The key may exist in the real cluster, so "absent", with code 1, would be wrong.
+    let mut command = cluster.tool(KVCTL);
+    command.args(["--endpoints", &cluster.node(1).address, "--timeout", "1s", "get", "--stale", "key"]);
+    let exit = Process::run(command).await;
+    assert_eq!(exit.code, Some(3), "{exit:?}");
 }
 
 #[tokio::test]
